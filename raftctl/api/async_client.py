@@ -71,9 +71,7 @@ from raftctl.client.stream.outages import UNREACHABLE_TIMEOUT_S
 from raftctl.client.stream.task_stream import MAX_IN_FLIGHT
 from raftctl.client.submission import Graph, Submission
 from raftctl.client.submit.request_ids import new_request_id
-from raftctl.client.submit.validation import (
-    submission_type_error,
-)
+from raftctl.client.submit.validation import submission_type_error
 from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints

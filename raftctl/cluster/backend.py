@@ -13,8 +13,9 @@ from raftctl.cluster import spawn, start_errors
 from raftctl.cluster.ports import is_listening
 from raftctl.cluster.resource_split import NodeResources, assign_resources
 from raftctl.cluster.start_errors import StartFailed
-from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
+from raftctl.discovery.node_processes import MARKER_VARIABLE
 from raftctl.discovery.process import (
     ProcessIdentity,
     ProcessState,
@@ -56,7 +57,7 @@ class Backend(Protocol):
     """Controls a cluster's node processes for the duration of one launcher operation."""
 
     async def refresh(self, names: Collection[str], *, preflight: bool = False) -> Sequence[StartFailed]:
-        """Refresh `ClusterDirectory.state` for these nodes, and return errors for those whose state is unknown.
+        """Refresh `NodeProcesses.state` for these nodes, and return errors for those whose state is unknown.
 
         With `preflight`, also return errors for nodes that their hosts cannot start.
         """
@@ -105,7 +106,7 @@ class LocalBackend:
 
     async def refresh(self, names: Collection[str], *, preflight: bool = False) -> Sequence[StartFailed]:
         """Raise RaftdError if a node is running on another machine that shares this file system."""
-        self._directory.require_local(names)
+        self._directory.processes.require_local(names)
         return ()
 
     async def launch(
@@ -120,7 +121,7 @@ class LocalBackend:
             try:
                 if node.name in self._processes:
                     self._check_alive(node.name)
-                elif (process := self._directory.live_process(node.name)) is not None:
+                elif (process := self._directory.processes.live(node.name)) is not None:
                     if is_exiting(process):  # just killed, and still holding its ports and lock
                         results[node.name] = LaunchStatus.WAITING
                 elif node.worker and len(self._starting) >= MAX_STARTING_WORKERS:
@@ -140,7 +141,7 @@ class LocalBackend:
         if record.complete and node in record.members and not directory.has_store(name):
             raise start_errors.lost_store_error(directory, record, name)
         args = ["run", *spawn.build_run_args(directory, record, node, self._resources[name])]
-        environment = spawn.build_environment(directory.marker(record, name))
+        environment = spawn.build_environment(directory.processes.marker(record, name))
         if not os.environ.get(STREAM_BLOBS_VARIABLE):
             environment[CLUSTER_DIR_VARIABLE] = str(directory.path.absolute())
         try:
@@ -149,7 +150,7 @@ class LocalBackend:
             )
             self._processes[name] = process
             if (identity := identify(process.pid)) is not None:
-                directory.write_process(name, identity)
+                directory.processes.record(name, identity)
         except OSError as error:
             if name in self._processes:  # a full disk, for example, would break the node as well
                 self._processes[name].kill()
@@ -162,7 +163,7 @@ class LocalBackend:
         """Raise StartFailed if a spawned node has exited."""
         code = self._processes[name].poll()
         # A killed command may have spawned the same node, in which case ours merely lost the race for the lock.
-        if code is not None and self._directory.live_process(name) is None:
+        if code is not None and self._directory.processes.live(name) is None:
             raise start_errors.early_exit_error(self._directory, name, code)
 
     async def check_network(self, record: ClusterRecord, nodes: Sequence[NodeRecord]) -> None:
@@ -170,7 +171,7 @@ class LocalBackend:
 
     async def signal(self, names: Sequence[str], signum: int) -> list[str]:
         """Signal the running nodes and wait for their process state to change."""
-        running = {name: self._directory.live_process(name) for name in names}
+        running = {name: self._directory.processes.live(name) for name in names}
         changed = {name: proc for name, proc in running.items() if proc and send_signal(proc, signum)}
         await _await_state(changed.values(), STATE_BY_SIGNAL[signum], SIGNAL_TIMEOUT_S)
         return list(changed)
@@ -178,8 +179,8 @@ class LocalBackend:
     async def stop(self, names: Collection[str], *, graceful: bool) -> list[str]:
         """Stop the nodes and their orphans, escalating to SIGKILL after the grace period."""
         directory, record = self._directory, self._record
-        targets = {name: process for name in names if (process := directory.live_process(name)) is not None}
-        survivors = set(filter(directory.live_process, directory.processes())) - targets.keys()
+        targets = {name: process for name in names if (process := directory.processes.live(name)) is not None}
+        survivors = set(filter(directory.processes.live, directory.processes.identities())) - targets.keys()
         if targets:
             self._progress(f"stopping {', '.join(targets)}")
         for process in targets.values():
@@ -187,9 +188,11 @@ class LocalBackend:
             send_signal(process, signal.SIGCONT)  # a frozen process would not handle the signal
         await _kill_after(targets.values(), NODE_STOP_S if graceful else STOP_GRACE_S)
         for name in targets:
-            directory.remove_pid_file(name)
+            directory.processes.remove_pid_file(name)
         if record is not None:
-            marks = [directory.marker(record, name) for name in record.names if name not in survivors]
+            marks = [
+                directory.processes.marker(record, name) for name in record.names if name not in survivors
+            ]
             await _kill_after(find_by_marker(MARKER_VARIABLE, marks), ORPHAN_GRACE_S)
         return list(targets)
 

@@ -12,9 +12,10 @@ from pathlib import Path
 
 from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
+from raftctl.base.private_files import replace_file
 from raftctl.client.models import NodeRow
 from raftctl.client.routing.polling import Poller
-from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.locks import try_lock
 from raftctl.discovery.process import ProcessState
 from raftd.base.config import NODE_STOP_S
@@ -34,7 +35,9 @@ _IMMEDIATE_S = 0.001  # a deadline of 0 means none
 def list_down(directory: ClusterDirectory) -> set[str]:
     """Return the nodes whose process is known to be gone or frozen."""
     names = directory.require().names
-    return {name for name in names if directory.state(name) in (ProcessState.GONE, ProcessState.FROZEN)}
+    return {
+        name for name in names if directory.processes.state(name) in (ProcessState.GONE, ProcessState.FROZEN)
+    }
 
 
 async def find_responsive(

@@ -15,6 +15,7 @@ from contextlib import suppress
 from shlex import join, quote
 
 from raftctl.base.hints import prog
+from raftctl.base.private_files import replace_file, write_json
 from raftctl.base.text import join_names, sanitize
 from raftctl.cluster import backend, network_check, spawn, ssh, start_errors
 from raftctl.cluster.backend import LaunchStatus
@@ -22,19 +23,12 @@ from raftctl.cluster.install.bundle import PYTHON
 from raftctl.cluster.membership import LEADER
 from raftctl.cluster.start_errors import HostFailed, HostsFailed, StartFailed
 from raftctl.cluster.up_options import read_config
-from raftctl.discovery.cluster_files import (
-    DATA,
-    ERROR,
-    LOG,
-    STDERR,
-    ClusterDirectory,
-    HostFile,
-    NodeStatus,
-    replace_file,
-    write_json,
-)
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_paths import DATA, ERROR, LOG, STDERR
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.endpoints import NO_FILES
+from raftctl.discovery.host_file import HostFile
+from raftctl.discovery.node_processes import NodeStatus
 from raftctl.discovery.process import ProcessState
 from raftd import __version__
 from raftd.base.addresses import DEFAULT_PORT
@@ -213,10 +207,12 @@ class SshBackend:
         processes, identity, stderr, log, error, join_text = output.split("\0", 5)
         if fields := processes.split():
             state = ProcessState.FROZEN if fields[1].startswith("T") else ProcessState.RUNNING
-            directory.remote_status[name] = NodeStatus(state, str(state), int(fields[0]))
+            directory.processes.remote_status[name] = NodeStatus(state, str(state), int(fields[0]))
         else:
             is_lost = directory.has_store(name) and not identity
-            directory.remote_status[name] = NodeStatus(ProcessState.GONE, NO_FILES if is_lost else "down")
+            directory.processes.remote_status[name] = NodeStatus(
+                ProcessState.GONE, NO_FILES if is_lost else "down"
+            )
         directory.stderr(name).write_text(stderr)
         directory.log(name).write_text(log)
         directory.error_file(name).write_text(error)
@@ -247,7 +243,7 @@ class SshBackend:
         async def launch(name: str) -> None:
             if refresh_due and name in self._started:
                 await self._refresh_node(name)
-            if directory.state(name) is not ProcessState.GONE:
+            if directory.processes.state(name) is not ProcessState.GONE:
                 return
             if name in self._started:
                 raise start_errors.early_exit_error(directory, name, None)
@@ -262,7 +258,7 @@ class SshBackend:
 
     async def _spawn(self, record: ClusterRecord, node: NodeRecord) -> None:
         directory, name, options = self._directory, node.name, record.options
-        if directory.status(name).label == NO_FILES and not node.worker:  # see LocalBackend._spawn
+        if directory.processes.status(name).label == NO_FILES and not node.worker:  # see LocalBackend._spawn
             problem = f"{name} cannot be started: its data directory on {node.ssh} is missing or empty"
             hint = f"mount its disk; if it is lost: {prog()} node replace {name} {name}"
             raise StartFailed(name, problem, (), hint, Remedy.REPLACE)
@@ -304,7 +300,7 @@ class SshBackend:
         self._shells.pop(name).close()
         await asyncio.sleep(LOGOUT_DELAY_S)
         await self._refresh_node(name)
-        if directory.state(name) is ProcessState.GONE:
+        if directory.processes.state(name) is ProcessState.GONE:
             raise start_errors.early_exit_error(directory, name, None)
 
     async def check_network(self, record: ClusterRecord, nodes: Sequence[NodeRecord]) -> None:
@@ -396,7 +392,9 @@ class SshBackend:
             try:
                 await action(name)
             except ssh.HostError as error:
-                self._directory.remote_status[name] = NodeStatus(ProcessState.UNKNOWN, "unreachable")
+                self._directory.processes.remote_status[name] = NodeStatus(
+                    ProcessState.UNKNOWN, "unreachable"
+                )
                 return HostFailed(name, f"{name}: {error.message}", (), error.hint)
             except StartFailed as failure:
                 return failure

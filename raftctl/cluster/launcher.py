@@ -21,6 +21,7 @@ from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import format_duration, format_iso
 from raftctl.base.failures import format_os_error, hint_for_message
 from raftctl.base.hints import prog
+from raftctl.base.private_files import replace_file
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import drains, join_files, ports, start_errors
 from raftctl.cluster.backend import STATE_BY_SIGNAL, STOP_GRACE_S, Backend, LocalBackend
@@ -31,8 +32,9 @@ from raftctl.cluster.start_errors import RETRY_HINT, HostsFailed, NodesFailed, N
 from raftctl.cluster.startup import Stage, StartResult, Startup
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions
 from raftctl.discovery import partitions, slow_elections
-from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
+from raftctl.discovery.local_endpoints import build_endpoints
 from raftctl.discovery.locks import lock_cluster
 from raftctl.discovery.process import ProcessState
 from raftctl.discovery.target import NAME_PATTERN, Target
@@ -127,7 +129,7 @@ class Launcher:
         stage = Stage.READY if wait or overrides.slow else Stage.SERVING
         result = await self._start(record, record.names, stage, overrides.bundle)
         if overrides.slow and overrides.backup is not None:  # its settings replace the initial lease
-            async with AsyncClient(self.directory.endpoints(record), timeout=self.timeout_s) as client:
+            async with AsyncClient(build_endpoints(self.directory, record), timeout=self.timeout_s) as client:
                 await client.admin.set_settings({"lease_ms": slow_elections.LEASE_MS})
         self.directory.write(replace(record, complete=True))
         result.created = True
@@ -172,7 +174,11 @@ class Launcher:
 
     def _has_port_conflict(self, name: str) -> bool:
         """Return whether another process bound a new node's port after it was reserved."""
-        if (record := self.directory.read()) is None or record.uses_ssh or self.directory.live_process(name):
+        if (
+            (record := self.directory.read()) is None
+            or record.uses_ssh
+            or self.directory.processes.live(name)
+        ):
             return False
         return ports.find_port_conflict(record.node(name).port) is not None
 
@@ -220,14 +226,14 @@ class Launcher:
                 stage = Stage.SERVING
             result = await startup.run(names, stage, resumed, host_failures)
             if has_drains:
-                async with AsyncClient(self.directory.endpoints(record)) as client:
+                async with AsyncClient(build_endpoints(self.directory, record)) as client:
                     await drains.undo(client, self.directory, self.notify)
             if record.uses_ssh:  # pick up the newly created data directories
                 await backend.refresh(self._filter_by_state(names, ProcessState.RUNNING))
             return result
 
     def _filter_by_state(self, names: Iterable[str], state: ProcessState) -> list[str]:
-        return [name for name in names if self.directory.state(name) is state]
+        return [name for name in names if self.directory.processes.state(name) is state]
 
     async def _reassign_ports(self, record: ClusterRecord, names: Iterable[str]) -> ClusterRecord:
         """Move stopped nodes whose ports are in use to free ports, and return the updated record.
@@ -239,7 +245,7 @@ class Launcher:
 
         async def poll() -> str:
             nonlocal conflicts
-            down = [record.node(name) for name in names if self.directory.live_process(name) is None]
+            down = [record.node(name) for name in names if self.directory.processes.live(name) is None]
             conflicts = {node: port for node in down if (port := ports.find_port_conflict(node.port))}
             return "waiting for ports" if conflicts else ""
 
@@ -300,7 +306,7 @@ class Launcher:
         """
         await self.refresh()
         names = self.directory.require().names
-        remaining = [name for name in names if self.directory.state(name) is not ProcessState.GONE]
+        remaining = [name for name in names if self.directory.processes.state(name) is not ProcessState.GONE]
         result = await self.start()
         started = result.started
         while remaining and not result.failures:  # with one node down, stopping another could lose quorum
@@ -345,7 +351,7 @@ class Launcher:
         with self._open_backend(record) as backend:
             if failures := await backend.refresh(names):
                 raise HostsFailed("no signal was sent", failures)
-            states = {name: self.directory.state(name) for name in names}
+            states = {name: self.directory.processes.state(name) for name in names}
             down = [name for name in names if states[name] is ProcessState.GONE]
             if down and signum != signal.SIGKILL:
                 raise Unavailable(f"{down[0]} is down", f"{prog()} node start {down[0]}")
@@ -385,7 +391,7 @@ class Launcher:
         """Call `drains.stop_tasks`, and undo it on Ctrl-C. A cluster that is broken must still stop."""
         self.progress("stopping the tasks")
         with suppress(CorruptState, ConfigError):  # its join files are unusable
-            async with AsyncClient(self.directory.endpoints(record)) as client:
+            async with AsyncClient(build_endpoints(self.directory, record)) as client:
                 try:
                     async with self._explain_slow_stop(record, names, "kill"):
                         await drains.stop_tasks(client, self.directory, names)
@@ -411,7 +417,7 @@ class Launcher:
         await asyncio.sleep(SLOW_STOP_S)
         tasks, nodes, raftctl = [], " ".join(names), Target(self.directory.name).command_prefix
         with suppress(RaftdError):  # there may be no leader
-            async with AsyncClient(self.directory.endpoints(record)) as client:
+            async with AsyncClient(build_endpoints(self.directory, record)) as client:
                 running = client.tasks(states=["running"])
                 tasks = [task async for task in running if task.grace_ms and task.attempts[-1].node in names]
         if tasks:
@@ -462,7 +468,7 @@ class Launcher:
         directory = self.directory
         if not directory.has_files():
             return
-        names = directory.ssh_nodes() or directory.processes()
+        names = directory.ssh_nodes() or directory.processes.identities()
         with self._open_backend(record) as backend:
             try:
                 await self._stop_all(backend, names)
@@ -472,7 +478,7 @@ class Launcher:
                     error.hint += f"; if a host is lost: raftctl cluster down {directory.name} --purge"
                     raise
                 await backend.delete(
-                    [name for name in names if directory.state(name) is not ProcessState.UNKNOWN]
+                    [name for name in names if directory.processes.state(name) is not ProcessState.UNKNOWN]
                 )
                 await self._release(installed := directory.installed_nodes())
                 directory.remove()
@@ -537,7 +543,7 @@ class Launcher:
     ) -> None:
         """Write a new node's join file and record, unless an interrupted command already did."""
         if worker:  # the previous invitation may have been revoked
-            async with AsyncClient(self.directory.endpoints(record), timeout=self.timeout_s) as client:
+            async with AsyncClient(build_endpoints(self.directory, record), timeout=self.timeout_s) as client:
                 await join_files.invite_workers(self.directory, record, client)
         if name not in record.names:
             with ports.reserve_ports(1, self.timeout_s) as (port,):
@@ -568,7 +574,7 @@ class Launcher:
 
     def check_alive(self, name: str) -> None:
         """Raise StartFailed, with the log tail, if a joining node has exited."""
-        if self.directory.state(name) is ProcessState.GONE:
+        if self.directory.processes.state(name) is ProcessState.GONE:
             message = f"{name} exited before joining the cluster"
             raise StartFailed(name, message, start_errors.read_log_tail(self.directory, name), RETRY_HINT)
 
@@ -630,7 +636,9 @@ class Launcher:
         """Call `Installer.release` for those of the nodes that have an installation on a reachable host."""
         directory = self.directory
         installed = [name for name in names if exists(directory.installation_file(name))]
-        if reachable := [name for name in installed if directory.state(name) is not ProcessState.UNKNOWN]:
+        if reachable := [
+            name for name in installed if directory.processes.state(name) is not ProcessState.UNKNOWN
+        ]:
             await self._installer().release(reachable, keep=keep)
 
     @asynccontextmanager

@@ -8,6 +8,7 @@ from raftctl.base.text import join_names
 from raftctl.cluster import readiness
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.local_endpoints import build_endpoints
 from raftctl.discovery.process import ProcessState
 from raftd import __version__
 from raftd.base.formats import MIN_FORMAT, MIN_FORMAT_VERSION, version_key
@@ -38,10 +39,10 @@ async def reject_old_nodes(directory: ClusterDirectory, record: ClusterRecord) -
 async def _fetch_versions(directory: ClusterDirectory, record: ClusterRecord) -> dict[str, str]:
     """Return the running nodes' versions by name, or nothing if the cluster's format rules out old ones."""
     silent = (ProcessState.GONE, ProcessState.FROZEN)
-    running = [node for node in record.nodes if directory.state(node.name) not in silent]
+    running = [node for node in record.nodes if directory.processes.state(node.name) not in silent]
     if not running:
         return {}
-    async with AsyncClient(directory.endpoints(record), timeout=PROBE_TIMEOUT_S) as client:
+    async with AsyncClient(build_endpoints(directory, record), timeout=PROBE_TIMEOUT_S) as client:
         infos = await readiness.probe_nodes(client, running, PROBE_TIMEOUT_S)
         if not infos or any(info.format >= MIN_FORMAT for info in infos.values()):
             return {}

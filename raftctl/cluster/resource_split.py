@@ -10,8 +10,9 @@ the slots of a node that may still be running.
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from raftctl.base.private_files import write_json
 from raftctl.base.record import Record
-from raftctl.discovery.cluster_files import ClusterDirectory, write_json
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftd.base import capacity
 from raftd.base.bounded_read import decode, read_small
@@ -61,7 +62,7 @@ def assign_resources(
     """
     # `--label` overrides all labels in the config file, so include them.
     configured = read_labels(directory.config_file) if record.options.config is not None else {}
-    down = {name for name in record.names if directory.live_process(name) is None}
+    down = {name for name in record.names if directory.processes.live(name) is None}
     previous = None if down == set(record.names) else _read_split(directory)
     base = previous or ResourceSplit(_detect_total(configured, directory, record), {})
     split = split_resources(base, record, down, starting)

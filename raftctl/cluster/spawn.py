@@ -19,8 +19,10 @@ from raftctl.cluster.node_variables import select_for_local_node
 from raftctl.cluster.ports import metrics_address
 from raftctl.cluster.resource_split import NodeResources
 from raftctl.discovery import slow_elections
-from raftctl.discovery.cluster_files import DATA, ERROR, LOG, MARKER_VARIABLE, STDERR, ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_paths import DATA, ERROR, LOG, STDERR
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.discovery.node_processes import MARKER_VARIABLE
 from raftd.base.durability import make_directories
 
 if TYPE_CHECKING:

@@ -14,6 +14,7 @@ from raftctl.cluster.readiness import NOT_STARTED, UNREACHABLE, format_reasons
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, has_quorum
 from raftctl.discovery.endpoints import NO_FILES, failed_entry_hint, lost_majority_hint
+from raftctl.discovery.local_endpoints import recovery_hint, unavailable_nodes
 from raftd.base import last_error
 from raftd.errors import ExitCode, Remedy
 
@@ -199,10 +200,10 @@ def _disk_full_hint(node: str) -> str:
 def _resolve_remedy(directory: ClusterDirectory, node: str, remedy: Remedy) -> tuple[str, Remedy]:
     """Return a hint for the remedy that a node reported, and the remedy that actually applies."""
     if remedy is Remedy.RECOVER:
-        return directory.recovery_hint(node), remedy
+        return recovery_hint(directory, node), remedy
     if remedy is Remedy.REMOVE:  # `node remove` or `node replace` was interrupted
         return f"{prog()} node remove {node}", remedy
-    process_states = directory.unavailable_nodes()
+    process_states = unavailable_nodes(directory)
     lost = {name for name, reason in process_states.items() if reason == NO_FILES}
     record = directory.require()
     if record.node(node).worker:  # `node replace` works only for members

@@ -18,6 +18,7 @@ from raftctl.cluster.backend import Backend, LaunchStatus
 from raftctl.cluster.start_errors import NodesFailed, NotReady, StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord, has_quorum
+from raftctl.discovery.local_endpoints import build_endpoints
 from raftctl.discovery.process import ProcessState
 from raftd.base.paths import exists
 from raftd.errors import WaitTimedOut
@@ -105,7 +106,9 @@ class Startup:
         workers = [node for node in map(record.node, names) if node.worker]
         join_files.refresh_invitation(directory, record)
         self._record_failures(host_failures)
-        async with AsyncClient(directory.endpoints(record), timeout=self._poller.remaining_s) as client:
+        async with AsyncClient(
+            build_endpoints(directory, record), timeout=self._poller.remaining_s
+        ) as client:
             if workers and not exists(directory.invitation_file):
                 await self._wait_for(client, members, Stage.SERVING)
                 await join_files.invite_workers(directory, record, client)
@@ -187,7 +190,9 @@ class Startup:
         if time.monotonic() < self._next_network_check_s:
             return
         nodes = [node for node in self._record.nodes if node.joined or node.worker]
-        running = [node for node in nodes if self._directory.state(node.name) is ProcessState.RUNNING]
+        running = [
+            node for node in nodes if self._directory.processes.state(node.name) is ProcessState.RUNNING
+        ]
         await self._backend.check_network(self._record, running)
         self._next_network_check_s = time.monotonic() + NETWORK_CHECK_INTERVAL_S
 

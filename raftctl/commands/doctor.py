@@ -55,6 +55,8 @@ from raftctl.cluster import ports
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.local_endpoints import unavailable_nodes
+from raftctl.discovery.node_processes import MARKER_VARIABLE
 from raftctl.discovery.process import LINUX, ProcessState, find_by_variable
 from raftctl.discovery.target import state_home
 from raftctl.errors import format_error
@@ -292,13 +294,14 @@ def check_orphans() -> Iterator[Finding]:
             yield _failed(error)
             return  # without the record, live nodes' processes would look like orphans
         if record is not None:
-            alive = [node for node in record.names if directory.state(node) is not ProcessState.GONE]
-            live_markers |= {directory.marker(record, node) for node in alive}
+            alive = [
+                node for node in record.names if directory.processes.state(node) is not ProcessState.GONE
+            ]
+            live_markers |= {directory.processes.marker(record, node) for node in alive}
     orphans = [
         str(identity.pid)
-        for identity, environment in find_by_variable(cluster_files.MARKER_VARIABLE)
-        if environment[cluster_files.MARKER_VARIABLE] not in live_markers
-        and _get_state_home(environment) == state_home()
+        for identity, environment in find_by_variable(MARKER_VARIABLE)
+        if environment[MARKER_VARIABLE] not in live_markers and _get_state_home(environment) == state_home()
     ]
     if orphans:
         yield Finding(
@@ -333,7 +336,7 @@ def check_files(directory: cluster_files.ClusterDirectory, record: ClusterRecord
         )
     else:
         yield _passed("only you can read the cluster token")
-    unavailable = directory.unavailable_nodes()
+    unavailable = unavailable_nodes(directory)
     for node in record.nodes:
         is_stopped = unavailable.get(node.name) == "down" and not node.ssh
         if is_stopped and (port := ports.find_port_conflict(node.port)):

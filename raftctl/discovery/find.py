@@ -11,8 +11,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftctl.discovery import defaults
-from raftctl.discovery.cluster_files import cluster_names, load_endpoints, local_nodes
+from raftctl.discovery.cluster_files import cluster_names, local_nodes
 from raftctl.discovery.endpoints import Endpoints, remote_start_hint
+from raftctl.discovery.local_endpoints import load_endpoints
 from raftctl.discovery.target import (
     DEFAULT_CLUSTER,
     Target,

@@ -9,7 +9,8 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import permutations, product
 
 from raftctl.base.hints import prog
-from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
+from raftctl.base.private_files import replace_file
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.locks import lock_cluster
 from raftd.base.durability import remove_file
 from raftd.errors import InvalidRequest

@@ -47,7 +47,7 @@ class ProcessIdentity(Record):
 
 
 class ProcessState(StrEnum):
-    """A process state. Zombies count as GONE. Only `ClusterDirectory.state` returns ELSEWHERE and UNKNOWN."""
+    """A process state. Zombies count as GONE. Only `NodeProcesses.state` returns ELSEWHERE and UNKNOWN."""
 
     RUNNING = "running"
     FROZEN = "frozen"

@@ -37,7 +37,7 @@ def build_rows(view: ClusterView | None, directory: ClusterDirectory | None) -> 
     rows = {} if view is None else _build_cluster_rows(view)
     if directory is not None:
         for node in directory.require().nodes:
-            process = directory.status(node.name)
+            process = directory.processes.status(node.name)
             row = rows.setdefault(node.name, _build_placeholder(node))
             if process.label == "unknown":  # remote hosts are not queried here
                 row |= {"process": "running" if row["responsive"] else "unknown", "started_at": None}

@@ -10,7 +10,7 @@ import shutil
 from collections import defaultdict
 from pathlib import Path
 
-from raftctl.discovery.cluster_files import LOG
+from raftctl.discovery.cluster_paths import LOG
 from tests.support.process_cluster import ProcessCluster
 from tests.verification.mutants.mutant import Edit, Mutant, apply
 

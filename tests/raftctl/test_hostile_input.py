@@ -196,7 +196,7 @@ def make_readers(cluster: ThreadedCluster) -> dict[str, Reader]:
         "pid.json": Reader(
             "raftctl/c/n1/pid.json",
             b'{"pid": 1, "started": "2", "started_at": ""}',
-            lambda _: local.live_process("n1"),
+            lambda _: local.processes.live("n1"),
         ),
         "cluster partitions": Reader(
             "raftctl/c/partitions.json", blocked_links, lambda _: local.read_partitions()

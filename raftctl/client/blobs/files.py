@@ -19,12 +19,7 @@ from raftctl.client import wire
 from raftctl.client.blobs.collector import Collector
 from raftctl.client.blobs.conflicts import ConflictGuard, conflict_error
 from raftctl.client.blobs.destination import Destination, with_partial_files
-from raftctl.client.blobs.inputs import (
-    check_input_limits,
-    is_renamed,
-    resolve_inputs,
-    resolve_project,
-)
+from raftctl.client.blobs.inputs import check_input_limits, is_renamed, resolve_inputs, resolve_project
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.metadata import UploadMetadata, read_stat
 from raftctl.client.blobs.progress import track, track_batch

@@ -2,13 +2,8 @@
 
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
-from raftctl.client.models import (
-    Task,
-)
-from raftd.errors import (
-    NotFound,
-    UnknownName,
-)
+from raftctl.client.models import Task
+from raftd.errors import NotFound, UnknownName
 
 
 class ForeignName(UnknownName):

@@ -11,10 +11,7 @@ from msgspec.structs import replace
 from raftctl.base.hints import prog
 from raftctl.client import wire
 from raftctl.client.models import LogChunk, OutputStream, Task
-from raftctl.client.reads.output_cursor import (
-    LogCursor,
-    LogUpdate,
-)
+from raftctl.client.reads.output_cursor import LogCursor, LogUpdate
 from raftctl.client.reads.output_text import TextDecoder
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover

@@ -11,8 +11,8 @@ from raftctl.client.nodes import NodeInfo, find_leader
 from raftctl.client.routing import probe, timeouts
 from raftctl.client.routing.router import Router
 from raftctl.discovery import endpoints
-from raftctl.discovery.cluster_files import suggest_running_cluster
 from raftctl.discovery.endpoints import ProbeFailure
+from raftctl.discovery.local_endpoints import suggest_running_cluster
 from raftd import errors
 from raftd.errors import Remedy
 

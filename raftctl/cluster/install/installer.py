@@ -17,13 +17,15 @@ import msgspec
 
 from raftctl.base.failures import hint_for_message
 from raftctl.base.hints import prog
+from raftctl.base.private_files import write_json
 from raftctl.base.text import join_names, sanitize
 from raftctl.cluster import ssh
 from raftctl.cluster.install import bundle, host_script, settings
 from raftctl.cluster.install.bundle import Bundle, Manifest
 from raftctl.cluster.start_errors import RETRY_HINT, HostFailed, HostsFailed, StartFailed
-from raftctl.discovery.cluster_files import ClusterDirectory, HostFile, write_json
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.host_file import HostFile
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.durability import sync_directory
 from raftd.base.extras import INSTALLATIONS

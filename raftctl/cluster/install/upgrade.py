@@ -12,6 +12,7 @@ from raftctl.cluster.install.bundle import PYTHON
 from raftctl.cluster.membership import SLOW_PROBE_TIMEOUT_S
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.local_endpoints import build_endpoints
 from raftd import __version__
 from raftd.base.formats import FORMAT, version_key
 from raftd.errors import Rejected
@@ -19,7 +20,7 @@ from raftd.errors import Rejected
 
 async def check(directory: ClusterDirectory, record: ClusterRecord, *, confirmed: bool) -> list[str]:
     """Apply `check_change` to a cluster, which need not be running, and return the notes for the user."""
-    async with AsyncClient(directory.endpoints(record)) as client:
+    async with AsyncClient(build_endpoints(directory, record)) as client:
         infos = (await readiness.probe_nodes(client, record.nodes, SLOW_PROBE_TIMEOUT_S)).values()
     versions, pythons = {info.version for info in infos}, set()
 

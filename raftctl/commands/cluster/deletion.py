@@ -13,6 +13,7 @@ from raftctl.client.models import TaskState
 from raftctl.cluster import drains
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.local_endpoints import build_endpoints
 from raftd.errors import RaftdError, Rejected, Unavailable
 
 MAX_COUNTED_FILES = 1_000
@@ -53,7 +54,7 @@ async def _find_work(directory: ClusterDirectory, record: ClusterRecord) -> list
     if down.issuperset(node.name for node in record.members):
         return None
     with suppress(RaftdError):
-        async with AsyncClient(directory.endpoints(record), timeout=drains.QUORUM_TIMEOUT_S) as client:
+        async with AsyncClient(build_endpoints(directory, record), timeout=drains.QUORUM_TIMEOUT_S) as client:
             await client._internal.cluster.brief_status(stale=True)  # one timeout is enough if none responds
             if record.has_quorum_without(down):
                 with suppress(Unavailable):

@@ -81,15 +81,15 @@ async def _build_list_row(name: str) -> dict[str, Any]:
             **row,
             "state": "broken",
             "nodes": None,
-            "running": len(directory.processes()),
+            "running": len(directory.processes.identities()),
             "created_at": None,
             "old_version": False,
         }
     await Launcher(directory).refresh()
-    states = [directory.state(node) for node in record.names]
+    states = [directory.processes.state(node) for node in record.names]
     return {
         **row,
-        "state": directory.cluster_state(record),
+        "state": directory.processes.cluster_state(record),
         "nodes": len(record.nodes),
         "running": states.count(ProcessState.RUNNING) + states.count(ProcessState.ELSEWHERE),
         "created_at": record.created_at,
@@ -104,7 +104,7 @@ async def _collect_info(directory: ClusterDirectory, client: AsyncClient) -> dic
     return {
         "cluster": directory.name,
         "cluster_id": record.cluster_id,
-        "state": directory.cluster_state(record),
+        "state": directory.processes.cluster_state(record),
         "leader": leader.name if leader is not None else None,
         "created_at": record.created_at,
         "directory": str(directory.path),
@@ -131,7 +131,7 @@ def _format_value(value: Any) -> str:
 
 def node_rows(directory: ClusterDirectory, record: ClusterRecord) -> list[dict[str, Any]]:
     """Return a JSON row for each node, with its process state and file paths."""
-    statuses = {node: directory.status(node.name) for node in record.nodes}
+    statuses = {node: directory.processes.status(node.name) for node in record.nodes}
     return [
         {
             "id": node.name,

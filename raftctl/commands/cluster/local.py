@@ -29,7 +29,7 @@ def local_directory(options: GlobalOptions) -> ClusterDirectory:
         CliError: the cluster is running on another machine or in another container.
     """
     directory = ClusterDirectory(options.cluster_name())
-    directory.require_local(directory.processes())
+    directory.processes.require_local(directory.processes.identities())
     return directory
 
 

@@ -76,7 +76,7 @@ def _find_surviving_stores(
 ) -> list[str]:
     """Return the surviving data directories. All nodes must be stopped, so that none is modified."""
     record.require_nodes(lost)
-    running = [name for name in record.names if directory.state(name) is not ProcessState.GONE]
+    running = [name for name in record.names if directory.processes.state(name) is not ProcessState.GONE]
     if running:
         raise CliError(f"nodes still running: {', '.join(running)}", f"raftctl cluster stop {directory.name}")
     paths = []

@@ -147,7 +147,9 @@ async def _report_blocked_links(
     record, blocked_links = directory.require(), _read_active_blocked_links(directory)
     # A probe makes the node reload the partitions file, so its timeline shows the change now rather than on its next
     # message.
-    running = [node for node in record.nodes if directory.status(node.name).label in ("running", "unknown")]
+    running = [
+        node for node in record.nodes if directory.processes.status(node.name).label in ("running", "unknown")
+    ]
     timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
     responses = await asyncio.gather(
         *(probe_node(client, node.name if node.worker else node.address, timeout_s) for node in running)

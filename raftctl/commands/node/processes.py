@@ -117,7 +117,7 @@ async def thaw(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> Non
 def _select_nodes(launcher: Launcher, *states: str) -> list[str]:
     """Return the nodes whose process is in one of `states`."""
     directory = launcher.directory
-    return [name for name in directory.require().names if directory.status(name).label in states]
+    return [name for name in directory.require().names if directory.processes.status(name).label in states]
 
 
 async def _start(options: GlobalOptions, launcher: Launcher, names: Sequence[str], verb: str) -> None:

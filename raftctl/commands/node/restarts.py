@@ -120,7 +120,7 @@ class RestartPolicy:
 
     async def warn_about_running_tasks(self, names: Sequence[str], hint: str = "") -> None:
         """Say how many tasks a restart of these nodes interrupts. `hint` is a command that would not."""
-        live = [name for name in names if self.directory.state(name) is not ProcessState.GONE]
+        live = [name for name in names if self.directory.processes.state(name) is not ProcessState.GONE]
         if not live:
             return
         try:

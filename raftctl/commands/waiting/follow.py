@@ -21,12 +21,7 @@ from raftctl.client.reads.output_events import describe_rerun
 from raftctl.client.reads.resumed_output import describe_resume
 from raftctl.client.wire import reject_redacted
 from raftctl.commands.waiting.messages import report_pending
-from raftctl.commands.waiting.task_output import (
-    OUTPUT_THREAD,
-    LogWriter,
-    last_lines,
-    note_earlier_output,
-)
+from raftctl.commands.waiting.task_output import OUTPUT_THREAD, LogWriter, last_lines, note_earlier_output
 from raftctl.commands.waiting.transcript import Transcript, redirected_streams
 from raftd import errors
 from raftd.base.backoff import ExponentialBackoff

@@ -50,7 +50,7 @@ async def _time_s(operation: Awaitable[object]) -> float:
 async def _fail_over(client: AsyncClient) -> tuple[float, float]:
     """Kill the leader. Return the seconds until the next commit, and then until it has restarted and caught up."""
     directory, leader = ClusterDirectory("default"), (await client.status(recent_count=0)).leader
-    if not leader or (process := directory.process(leader)) is None:
+    if not leader or (process := directory.processes.latest(leader)) is None:
         raise RuntimeError("the cluster has no running leader")
 
     async def restart() -> None:

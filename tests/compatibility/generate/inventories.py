@@ -21,7 +21,7 @@ Node = TypeVar("Node", bound=ast.AST)
 STRUCTS = r"""
     cluster_record:\w+ call_output:(Diagnostic|Record) :Forwarding
     cluster.resource_split:(ResourceSplit|Share) cluster.up_options:ConfigFile
-    discovery.cluster_files:(HostFile|NodeProcess|_StoreIdentity)
+    discovery.host_file:HostFile node_processes:NodeProcess discovery.cluster_files:_StoreIdentity
     discovery.defaults:TaskDefaults backup_archive:(BackupReport|Manifest|_VersionInfo) backup.recover:Recovery
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
     codec.entries:(_BatchHeader|_Changes|_Bootstrap) leader.decommission:DecommissionProgress output.batches:Piece
@@ -40,14 +40,14 @@ CONSTANTS = r"""
     :PACKED_BLOB_BYTES :QUIET_TAG locations:([A-Z_]+|encode_item)
     :SCENE_PIN runners.map_input:SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
     render.image:HEADER render.scenes:ROOT_NAME
-    discovery.cluster_files:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
+    discovery.cluster_paths:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
     backup_archive:(MANIFEST|BLOBS|CHECKSUM|MISSING|SINGLE_HOST|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)
     blobs.packs:(_HEADER|_INDEX_ENTRY|_INDEX_HEADER|_NAME) codec.entry_summary:NO_OP raftd.errors:INTERNAL_CODE
     monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
     rules.request_ids:OWNER_SEPARATOR
     spec.arrays:SLURM_\w+ spec.task_variables:(NOT_IN_BACKUP|BACKGROUND_JOB) spec.attempt_stats:(STAGING|STORING)
     spec.checkpoints:IN_CHUNK checkpoints.attempt:_KINDS checkpoints.download:PICKLE_NAME
-    base.extras:INSTALLATIONS install.host_script:_BUILD_NAME discovery.cluster_files:_INSTALLED
+    base.extras:INSTALLATIONS install.host_script:_BUILD_NAME discovery.cluster_paths:_INSTALLED
     kept_outputs:KEPT_DIRECTORY tasks.projects:(HINTS|OPTIONS)_FILE missing_packages:IN_PROJECT_ATTRIBUTE
     environment.runtime_env:NO_DECIMAL_CONTEXT state.checksums:STATE_SUFFIX install.bundle:_MANIFEST
     spec.file_names:(MAP_INPUT|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|INDEX_SEPARATOR)

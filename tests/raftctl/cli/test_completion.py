@@ -12,7 +12,6 @@ from raftctl import Client
 from raftctl.cli import completion, root
 from raftctl.cli.completion import CompleteFiles, split_line
 from raftctl.client.submission import Submission
-from raftctl.discovery.cluster_files import ClusterDirectory
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 
@@ -28,7 +27,7 @@ def local_cluster(
     monkeypatch.setenv("RAFTCTL_CLUSTER", "staging")
     cluster.register("staging", size=1)
     # The node runs in a thread. Without a process of its own, it would count as stopped.
-    monkeypatch.setattr(ClusterDirectory, "unavailable_nodes", lambda _: {})
+    monkeypatch.setattr("raftctl.discovery.local_endpoints.unavailable_nodes", lambda _: {})
     return cluster
 
 

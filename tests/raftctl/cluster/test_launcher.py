@@ -23,8 +23,9 @@ from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NotReady
 from raftctl.commands.node import restarts
 from raftctl.discovery import cluster_files
-from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import HOST
+from raftctl.discovery.node_processes import MARKER_VARIABLE
 from raftctl.discovery.process import ProcessIdentity, find_by_marker, identify, is_alive, send_signal
 from raftd.base import capacity
 from raftd.errors import ExitCode, RaftdError
@@ -60,18 +61,18 @@ def interrupt(line: str, signum: int, when: Callable[[], object]) -> str:
 @pytest.mark.ci
 def test_up_and_start_resume_after_sigkill(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     # `up` replaces a cluster whose creation was killed.
-    interrupt("cluster up -n 1", signal.SIGKILL, lambda: directory.live_process("n1"))
-    first = directory.processes()["n1"]
+    interrupt("cluster up -n 1", signal.SIGKILL, lambda: directory.processes.live("n1"))
+    first = directory.processes.identities()["n1"]
     raftctl("cluster start", ExitCode.NOT_FOUND)
     result = raftctl("cluster up -n 1")
     assert re.fullmatch(r"c: 1 node up in \S+ s with \d+ slots?, n1 is the leader\n", result.out)
     assert not is_alive(first)
 
     # `up` finds a running node that has no pid file.
-    second = directory.live_process("n1")
-    directory.remove_pid_file("n1")  # as if the command was killed before it had written this file
+    second = directory.processes.live("n1")
+    directory.processes.remove_pid_file("n1")  # as if the command was killed before it had written this file
     assert raftctl("cluster up").out == "c: already running, 1 node, n1 is the leader\n"
-    assert directory.live_process("n1") == second
+    assert directory.processes.live("n1") == second
 
     # `start` resumes a frozen node.
     assert raftctl("node freeze n1").out == "froze n1\n"
@@ -83,8 +84,10 @@ def test_up_and_start_resume_after_sigkill(raftctl: Raftctl, directory: ClusterD
     assert raftctl("cluster start --no-wait -o json").json()["started"] == ["n1"]
 
     # A duplicate start leaves one node, which `stop` terminates.
-    third = directory.live_process("n1")
-    directory.remove_pid_file("n1")  # this time the node does not have its lock yet, so it is started twice
+    third = directory.processes.live("n1")
+    directory.processes.remove_pid_file(
+        "n1"
+    )  # this time the node does not have its lock yet, so it is started twice
     assert raftctl("cluster start -o json").json()["leader"] == "n1"
     assert raftctl("cluster list -o json").json()[0]["state"] == "running"
     assert raftctl("cluster stop").out == "c: stopped n1\n"
@@ -93,7 +96,7 @@ def test_up_and_start_resume_after_sigkill(raftctl: Raftctl, directory: ClusterD
 
 
 def test_interrupted_or_timed_out_up_leaves_no_files(raftctl: Raftctl, directory: ClusterDirectory) -> None:
-    stderr = interrupt("cluster up -n 1", signal.SIGINT, lambda: directory.live_process("n1"))
+    stderr = interrupt("cluster up -n 1", signal.SIGINT, lambda: directory.processes.live("n1"))
     assert stderr == "interrupted; to continue: raftctl cluster up -n 1\n"
     assert not directory.has_files()
 
@@ -131,10 +134,10 @@ def test_start_handles_port_conflicts_and_failed_worker(
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
     # A start that fails on a full disk leaves no process behind.
-    monkeypatch.setattr(cluster_files, "replace_file", raise_disk_full)
+    monkeypatch.setattr("raftctl.base.private_files.replace_file", raise_disk_full)
     stderr = raftctl("node start w1", ExitCode.ERROR).err
     assert stderr.endswith("No space left on device\ntry: free some disk space, then raftctl node start w1\n")
-    assert find_by_marker(MARKER_VARIABLE, [directory.marker(directory.require(), "w1")]) == ()
+    assert find_by_marker(MARKER_VARIABLE, [directory.processes.marker(directory.require(), "w1")]) == ()
 
 
 @pytest.mark.ci
@@ -153,16 +156,16 @@ def test_rolling_restart_does_leader_last_and_stops_on_failure(
 
     # All nodes restart, the leader last, and keep their GPUs.
     raftctl("node freeze w1")  # if it were only resumed, it would keep its old version and options
-    before = directory.processes()
+    before = directory.processes.identities()
     assert raftctl("cluster restart --rolling -o json").json()["started"] == ["w1", "n1"]
     assert not any(map(is_alive, before.values()))
     assert [row["labels"]["gpus"] for row in raftctl("node list -o json").json()] == ["4,6", "5"]
 
     # If the worker fails to restart, the leader is left running.
-    leader = directory.live_process("n1")
+    leader = directory.processes.live("n1")
     (directory.data("w1") / "identity.json").write_text("corrupt")
     raftctl("cluster restart --rolling", ExitCode.DEGRADED)
-    assert directory.live_process("n1") == leader
+    assert directory.processes.live("n1") == leader
 
 
 async def test_local_cluster_works_inside_running_event_loop(directory: ClusterDirectory) -> None:
@@ -275,7 +278,7 @@ def test_down_deletes_work_only_after_confirmation(
     assert "raftctl cluster down c --yes" in message
 
     for keys, code in (("\n", ExitCode.REJECTED), ("y\n", ExitCode.OK)):
-        assert directory.live_process("n1")
+        assert directory.processes.live("n1")
         with on_terminal(monkeypatch) as terminal, open(os.dup(terminal.device)) as stdin:
             monkeypatch.setattr(sys, "stdin", stdin)
             terminal.press(keys)
@@ -322,7 +325,7 @@ def test_start_tolerates_partitioned_hung_and_removed_nodes(
     with subprocess.Popen(["sleep", "600"]) as unresponsive:
         identity = identify(unresponsive.pid)
         assert identity is not None
-        directory.write_process("n3", identity)
+        directory.processes.record("n3", identity)
         stderr = raftctl("cluster start --timeout 10s", ExitCode.DEGRADED).err
         assert stderr.endswith("n3 is not ready in time: it is not responding\ntry: raftctl node logs n3\n")
         raftctl("heal")
@@ -333,7 +336,7 @@ def test_start_tolerates_partitioned_hung_and_removed_nodes(
         run_on(
             client, client._internal.members.remove_member("n3")
         )  # as an interrupted `node remove n3` does
-    wait_until(lambda: directory.live_process("n3") is None, TIMEOUT_S, "the removed node to exit")
+    wait_until(lambda: directory.processes.live("n3") is None, TIMEOUT_S, "the removed node to exit")
     assert "raftctl node remove n3" in raftctl("cluster start").err
     raftctl("node remove n3")
 
@@ -341,7 +344,7 @@ def test_start_tolerates_partitioned_hung_and_removed_nodes(
     raftctl("cluster stop")
     (directory.data("n2") / "identity.json").write_text("corrupt")
     assert "error: no quorum: 1 of 2 members run" in raftctl("cluster start", ExitCode.UNAVAILABLE).err
-    assert directory.live_process("n1") is not None
+    assert directory.processes.live("n1") is not None
 
 
 def test_restart_reports_interrupted_replacement(raftctl: Raftctl, directory: ClusterDirectory) -> None:

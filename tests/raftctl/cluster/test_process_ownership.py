@@ -3,7 +3,7 @@
 The selected cluster is named c. The `stopped_cluster` fixture creates its files in `directory`, for the members n1 to
 n3 and the worker w1. ``raftctl(line, code)`` runs a command and asserts its exit code, by default success.
 
-No raftd runs. ``directory.write_process`` records an idle process as a node, and `MARKER_VARIABLE` in a process's
+No raftd runs. ``directory.processes.record`` records an idle process as a node, and `MARKER_VARIABLE` in a process's
 environment marks it as belonging to one.
 """
 
@@ -21,9 +21,10 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.cluster import backend
-from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.locks import lock_cluster, try_lock
+from raftctl.discovery.node_processes import MARKER_VARIABLE
 from raftctl.discovery.process import LINUX, ProcessIdentity, identify, is_alive
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ExitCode
@@ -74,10 +75,10 @@ def test_stop_kills_hung_nodes_and_orphans(
     monkeypatch.setattr(backend, "ORPHAN_GRACE_S", 0.1)
 
     hung_node = start_process()
-    orphan = start_process(**{MARKER_VARIABLE: directory.marker(stopped_cluster, "n2")})
+    orphan = start_process(**{MARKER_VARIABLE: directory.processes.marker(stopped_cluster, "n2")})
     bystander = start_process()
-    directory.write_process("n1", hung_node)
-    directory.write_process("n3", replace(bystander, started="0"))  # a reused pid
+    directory.processes.record("n1", hung_node)
+    directory.processes.record("n3", replace(bystander, started="0"))  # a reused pid
     assert cluster_states(raftctl) == ["degraded"]
     assert raftctl("kill n3").out == "n3: already down\n"
 
@@ -99,7 +100,7 @@ def test_cluster_of_another_format_is_untouched_until_purged(
     for path in directory.path.glob("*.join"):
         path.write_text("join_file = 1")
     node = start_process()
-    directory.write_process("n1", node)
+    directory.processes.record("n1", node)
     before = fingerprint_tree(directory.path)
 
     for arguments in ("up", "start", "stop", "down", "restart", "info", "recover --force --into old.backup"):
@@ -119,8 +120,8 @@ def test_copied_cluster_does_not_control_original(
     raftctl: Raftctl, directory: ClusterDirectory, stopped_cluster: ClusterRecord, start_process: StartProcess
 ) -> None:
     """Processes are tied to the cluster directory's inode, which a rename keeps and a copy does not."""
-    node = start_process(**{MARKER_VARIABLE: directory.marker(stopped_cluster, "n1")})
-    directory.write_process("n1", node)
+    node = start_process(**{MARKER_VARIABLE: directory.processes.marker(stopped_cluster, "n1")})
+    directory.processes.record("n1", node)
     shutil.copytree(directory.path, directory.path.with_name("copy"))
     assert raftctl("cluster down copy --yes").out == "deleted copy\n"
     assert is_alive(node)
@@ -138,7 +139,7 @@ def test_corrupt_cluster_is_deleted_only_with_purge(
 ) -> None:
     monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
     node = start_process()
-    directory.write_process("n1", node)
+    directory.processes.record("n1", node)
     (directory.path / "cluster.json").write_text("{")
 
     assert cluster_states(raftctl) == ["broken"]
@@ -223,10 +224,10 @@ def test_renamed_host_is_recognized_by_machine_id(
     id_file = tmp_path / "machine-id"
     pid_file = directory.node("n1") / "pid.json"
     monkeypatch.setattr("raftctl.discovery.process._MACHINE_ID_FILE", id_file)
-    monkeypatch.setattr("raftctl.discovery.cluster_files.is_network_device", lambda _: is_shared)
+    monkeypatch.setattr("raftctl.discovery.node_processes.is_network_device", lambda _: is_shared)
 
     id_file.write_text(old_id)
-    directory.write_process("n1", ProcessIdentity(os.getpid(), "before a reboot"))
+    directory.processes.record("n1", ProcessIdentity(os.getpid(), "before a reboot"))
     pid_file.write_text(json.dumps(json.loads(pid_file.read_text()) | {"host": "old-name"}))
 
     id_file.write_text(new_id)

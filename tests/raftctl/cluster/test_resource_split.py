@@ -185,7 +185,7 @@ def test_resources_are_redetected_only_when_no_node_runs(
     monkeypatch.setenv(capacity.NVIDIA, "GPU-a,GPU-b")
     process = identify(os.getpid())
     assert process is not None
-    directory.write_process("n1", process)  # this process stands in for n1
+    directory.processes.record("n1", process)  # this process stands in for n1
     assert gpus() == ["0", "1", "", ""]
 
     directory.resource_split_file.write_text("corrupt")
@@ -193,7 +193,7 @@ def test_resources_are_redetected_only_when_no_node_runs(
         gpus()
 
     # Once n1 has stopped, the new GPUs are detected.
-    directory.remove_pid_file("n1")
+    directory.processes.remove_pid_file("n1")
     assert gpus() == ["GPU-a", "GPU-b", "", ""]
 
 

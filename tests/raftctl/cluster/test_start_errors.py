@@ -12,8 +12,10 @@ from msgspec.structs import replace
 from raftctl.client.nodes import NodeInfo
 from raftctl.cluster.readiness import NO_LEADER, UNREACHABLE, explain_unready
 from raftctl.cluster.start_errors import Degraded, NotReady, StartFailed, early_exit_error, lost_store_error
-from raftctl.discovery.cluster_files import ClusterDirectory, NodeStatus
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.local_endpoints import failed_entries, recovery_hint, unavailable_nodes
+from raftctl.discovery.node_processes import NodeStatus
 from raftctl.discovery.process import ProcessState
 from raftd.base import last_error
 from raftd.errors import ExitCode, RaftdError
@@ -59,8 +61,8 @@ def test_hint_does_not_depend_on_error_text(directory: ClusterDirectory) -> None
     path = "/unable to apply entry 1/was removed from/node replace/\udcff"
     failure = make_start_error(directory, "n3", AlreadyInitialised(path, "it is not empty"))
     assert failure.hint == "choose an empty or a new directory: raftctl node start n3"
-    assert directory.unavailable_nodes()["n3"] == "down"
-    assert directory.failed_entries() == {}
+    assert unavailable_nodes(directory)["n3"] == "down"
+    assert failed_entries(directory) == {}
 
 
 def test_lost_data_suggests_replace_or_recover_by_quorum(
@@ -71,8 +73,8 @@ def test_lost_data_suggests_replace_or_recover_by_quorum(
     assert failure.message == f"n3 exited during startup (exit code 3): {EMPTY_DIRECTORY_ERROR.message}"
     assert failure.log_lines == ("error: rejected",)  # raftd's generic hint is dropped
     assert failure.hint == "raftctl node replace n3"
-    assert directory.recovery_hint("n3") == "raftctl node replace n3"
-    assert directory.recovery_hint("n2") == "raftctl node start n2"
+    assert recovery_hint(directory, "n3") == "raftctl node replace n3"
+    assert recovery_hint(directory, "n2") == "raftctl node start n2"
     assert Degraded(stopped_cluster, [failure]).exit_code is ExitCode.DEGRADED
 
     # A worker is removed and added again.
@@ -96,9 +98,11 @@ def test_failed_entry_suggests_replace_or_recover_by_quorum(
     error = EntryFailed(index=17, cause=ZeroDivisionError("a bug"))
 
     # n1 fails while the other members run.
-    directory.remote_status |= dict.fromkeys(("n2", "n3"), NodeStatus(ProcessState.RUNNING, "running"))
+    directory.processes.remote_status |= dict.fromkeys(
+        ("n2", "n3"), NodeStatus(ProcessState.RUNNING, "running")
+    )
     first = make_start_error(directory, "n1", error)
-    del directory.remote_status["n2"]  # n2 stops
+    del directory.processes.remote_status["n2"]  # n2 stops
     assert first.hint == "raftctl node replace n1"
 
     # n2 fails on the same entry, which loses the quorum.

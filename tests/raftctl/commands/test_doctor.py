@@ -19,8 +19,10 @@ import pytest
 
 from raftctl.cli.dispatch import run
 from raftctl.commands import doctor
-from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.defaults import config_file
+from raftctl.discovery.local_endpoints import unavailable_nodes
+from raftctl.discovery.node_processes import MARKER_VARIABLE
 from raftctl.discovery.process import identify
 from raftd.base import capacity, last_error
 from raftd.errors import ExitCode
@@ -320,16 +322,16 @@ def test_frozen_node_is_not_reported_as_orphan(
     local_cluster: ClusterDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
     program = [sys.executable, "-c", FREEZING_PROGRAM]
-    marker = local_cluster.marker(local_cluster.require(), "n1")
+    marker = local_cluster.processes.marker(local_cluster.require(), "n1")
     with subprocess.Popen(
         program, env={**os.environ, MARKER_VARIABLE: marker}, stdout=subprocess.PIPE
     ) as node:
         try:
             identity = identify(node.pid)
             assert identity is not None
-            local_cluster.write_process("n1", identity)
+            local_cluster.processes.record("n1", identity)
             wait_until(
-                lambda: local_cluster.unavailable_nodes() == {"n1": "frozen"},
+                lambda: unavailable_nodes(local_cluster) == {"n1": "frozen"},
                 timeout_s=10,
                 what="n1 is frozen",
             )
@@ -385,7 +387,7 @@ def test_hint_names_the_running_cluster(
     # "staging" appears to be running, because its pid file names this process.
     identity = identify(os.getpid())
     assert identity is not None
-    cluster.register("staging", size=1).write_process("n1", identity)
+    cluster.register("staging", size=1).processes.record("n1", identity)
 
     assert run(["status"]) != ExitCode.OK
     assert "raftctl cluster use staging" in capsys.readouterr().err

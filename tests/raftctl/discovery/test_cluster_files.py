@@ -10,7 +10,6 @@ import itertools
 import json
 import os
 import stat
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,15 +20,13 @@ from raftctl.cluster import join_files
 from raftctl.discovery import cluster_files, locks
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import NodeRecord
-from raftctl.discovery.process import ProcessIdentity
+from raftctl.discovery.local_endpoints import load_endpoints, recovery_hint
 from raftd.base.formats import BASE_FORMAT
 from raftd.errors import CorruptState, ExitCode, RaftdError
 from raftd.security import join_file
 from raftd.security.certificates import create_signer
-from tests.raftctl.discovery.samples import RECORD
+from tests.raftctl.discovery.samples import COMPLETE, RECORD, bootstrap
 from tests.support.read_errors import fail_stat
-
-COMPLETE = replace(RECORD, complete=True)
 
 
 def test_cluster_record_round_trips(directory: ClusterDirectory) -> None:
@@ -46,7 +43,7 @@ def test_unreadable_store_is_not_reported_as_lost(
     directory.create(COMPLETE)
     fail_stat(monkeypatch, "identity.json")  # EIO for the file that shows whether a store exists
     with pytest.raises(OSError, match=os.strerror(errno.EIO)):
-        directory.recovery_hint("n1")  # must not suggest replacing the node
+        recovery_hint(directory, "n1")  # must not suggest replacing the node
 
 
 @pytest.mark.parametrize(
@@ -67,13 +64,6 @@ def test_record_with_invalid_key_or_value_is_rejected(
         directory.read()
 
 
-def bootstrap(directory: ClusterDirectory) -> Sequence[join_file.JoinFile]:
-    """Create the files of a cluster, and return the join files of its members."""
-    directory.create(COMPLETE)
-    files = join_files.prepare(directory.path, "c", ["127.0.0.1:4001", "127.0.0.1:4005"], allow=None)
-    return list(files.values())
-
-
 def test_cluster_files_are_private(directory: ClusterDirectory) -> None:
     bootstrap(directory)
     assert stat.S_IMODE(directory.path.stat().st_mode) == 0o700
@@ -82,7 +72,7 @@ def test_cluster_files_are_private(directory: ClusterDirectory) -> None:
 
 def test_endpoints_list_all_nodes_and_hide_token(directory: ClusterDirectory) -> None:
     member_files = bootstrap(directory)
-    endpoints = cluster_files.load_endpoints("c")
+    endpoints = load_endpoints("c")
     # The addresses come from the record, and only the secrets from the join files.
     assert endpoints.addresses == (("n1", "127.0.0.1:4001"), ("n2", "127.0.0.1:4002"))
     assert endpoints.token == member_files[0].token
@@ -105,24 +95,7 @@ def test_client_connects_while_a_member_is_removed(
         return status
 
     monkeypatch.setattr(os, "stat", stat_and_delete)
-    assert cluster_files.load_endpoints("c").token == n1_file.token
-
-
-def test_node_has_no_process_while_its_files_are_deleted(
-    directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """`delete` holds the node's lock, and then removes the lock file."""
-    bootstrap(directory)
-    lock = directory.data("n1") / "lock"
-    lock.parent.mkdir(parents=True)
-    lock.touch()
-
-    def fail_and_delete(_descriptor: int, _operation: int) -> None:
-        lock.unlink(missing_ok=True)
-        raise BlockingIOError(errno.EAGAIN, "locked")
-
-    monkeypatch.setattr(fcntl, "flock", fail_and_delete)
-    assert directory.process("n1") is None
+    assert load_endpoints("c").token == n1_file.token
 
 
 def test_newest_join_file_provides_signing_certificates(directory: ClusterDirectory) -> None:
@@ -138,7 +111,7 @@ def test_newest_join_file_provides_signing_certificates(directory: ClusterDirect
     )
     join_file.write(directory.join_file(RECORD.node("n2")), rotated, replace=True)
 
-    assert cluster_files.load_endpoints("c").certificates == rotated.signing_certificates
+    assert load_endpoints("c").certificates == rotated.signing_certificates
 
     # The workers' invitation receives the new certificates, but no member secrets.
     join_files.refresh_invitation(directory, RECORD)
@@ -165,7 +138,7 @@ def test_file_system_without_locks_is_rejected(
 
 def test_missing_cluster_is_not_found(directory: ClusterDirectory) -> None:
     with pytest.raises(RaftdError) as exc_info:
-        cluster_files.load_endpoints("c")
+        load_endpoints("c")
     assert exc_info.value.exit_code is ExitCode.NOT_FOUND
 
 
@@ -202,28 +175,6 @@ def test_corrupt_record_error_suggests_purge(directory: ClusterDirectory, text: 
     with pytest.raises(CorruptState) as exc_info:
         directory.read()
     assert "--purge" in exc_info.value.hint
-
-
-def test_pid_file_write_read_and_remove(directory: ClusterDirectory) -> None:
-    directory.create(RECORD)
-    assert directory.process("n1") is None
-
-    directory.write_process("n1", ProcessIdentity(pid=77, started="then"))
-    process = directory.process("n1")
-    assert process is not None
-    assert process.identity == ProcessIdentity(pid=77, started="then")
-    assert directory.processes() == {"n1": process.identity}
-
-    directory.remove_pid_file("n1")
-    directory.remove_pid_file("n1")  # idempotent
-    assert directory.processes() == {}
-
-
-@pytest.mark.parametrize("text", ["", "77", '{"pid": 77}', '{"pid": "x", "started": "", "started_at": ""}'])
-def test_malformed_pid_file_is_ignored(directory: ClusterDirectory, text: str) -> None:
-    directory.create(RECORD)
-    (directory.node("n1") / "pid.json").write_text(text)
-    assert directory.process("n1") is None
 
 
 def test_only_clusters_are_listed(directory: ClusterDirectory) -> None:
@@ -283,7 +234,7 @@ def test_joining_node_is_endpoint_but_not_member(directory: ClusterDirectory) ->
     bootstrap(directory)
     directory.write(grown)
     assert directory.read() == grown
-    assert [name for name, _ in cluster_files.load_endpoints("c").addresses] == ["n1", "n2", "n7"]
+    assert [name for name, _ in load_endpoints("c").addresses] == ["n1", "n2", "n7"]
     assert [node.name for node in grown.members] == ["n1", "n2"]
 
     joined = grown.with_node(replace(joining, joined=True))

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from random import Random
 
 from raftctl import Client
+from raftctl.base.private_files import replace_file
 from raftctl.discovery import partitions
-from raftctl.discovery.cluster_files import replace_file
 from raftctl.discovery.partitions import BlockedLink
 from raftctl.discovery.process import is_alive, send_signal, wait_for_exit
 from tests.support.process_cluster import ProcessCluster

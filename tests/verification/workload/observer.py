@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from raftctl.discovery.cluster_files import LOG, STDERR
+from raftctl.discovery.cluster_paths import LOG, STDERR
 from raftctl.discovery.process import ProcessIdentity, is_alive
 from tests.support.process_cluster import ProcessCluster
 from tests.verification.workload.checker import Sample

@@ -16,6 +16,7 @@ from raftctl.cli.dispatch import run
 from raftctl.commands.node.logs import follow_log
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions
+from raftctl.discovery.local_endpoints import unavailable_nodes
 from raftctl.discovery.process import identify
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cli_runner import CommandResult, Raftctl
@@ -40,7 +41,7 @@ def directory(
             stack.callback(process.kill)
             identity = identify(process.pid)
             assert identity is not None
-            cluster_dir.write_process(name, identity)
+            cluster_dir.processes.record(name, identity)
         yield cluster_dir
 
 
@@ -141,7 +142,7 @@ def test_invalid_node_names_have_no_effect(raftctl: Raftctl, directory: ClusterD
     assert "try: raftctl cancel t1, " in raftctl("kill", "t1").err
 
     assert directory.read_partitions() == before
-    assert directory.unavailable_nodes() == {}
+    assert unavailable_nodes(directory) == {}
 
 
 @pytest.mark.ci
