@@ -1,4 +1,4 @@
 """What any task inherits from its submitter: directory, variables, modules and their source code.
 
-``raftctl.calls.capture`` captures them. Start with ``runtime_env``.
+``raftctl.client.environment`` and ``raftctl.calls.capture`` capture them. Start with ``runtime_env``.
 """

@@ -35,7 +35,7 @@ def run_program(target: str, directory: str) -> None:
 def main() -> None:
     _, target, *directories = sys.argv
     if target == "cluster":
-        for name in ("raftctl.cluster.local_cluster", "raftctl.calls.capture.snapshots", "joblib"):
+        for name in ("raftctl.api.executor", "raftctl.calls.capture.snapshots", "joblib"):
             import_module(name)
     for directory in directories:
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as copy:

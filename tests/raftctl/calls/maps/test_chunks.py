@@ -154,7 +154,10 @@ def test_items_cost_few_bytes_and_tasks(
     del results
     # The cluster and earlier tests' threads allocate in this process too.
     traces = snapshot.filter_traces(
-        [tracemalloc.Filter(inclusive=True, filename_pattern="*/raftctl/calls/*")]
+        [
+            tracemalloc.Filter(inclusive=True, filename_pattern=f"*/raftctl/{name}/*")
+            for name in ("api", "calls", "client")
+        ]
     ).traces
     assert (
         20 * (buffersize or count)
