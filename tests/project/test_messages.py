@@ -84,7 +84,7 @@ PYTHON_ONLY = re.compile(
 """Matches the modules whose advice concerns Python calls."""
 
 UNTARGETED = re.compile(
-    r"raftctl/(cli/completion|client/(calls/|pickling)|dashboard/access|cluster/network_check)"
+    r"raftctl/(cli/completion|calls/|backends/|api/caller|dashboard/access|cluster/network_check)"
 )
 """Matches the modules whose commands need no target flags: completion scripts, messages that only the SDK shows, and a
 hint that sets RAFTCTL_ADDRESS first.
