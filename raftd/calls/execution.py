@@ -21,7 +21,7 @@ from raftd import __version__
 from raftd.calls.coroutines import invoke
 from raftd.calls.reporting import call_output, call_warnings
 from raftd.calls.running_call import RUNNING
-from raftd.calls.setup_status import SETUP
+from raftd.environment.setup_status import SETUP
 from raftd.environment.tracebacks import INTERNAL_MODULE, format_traceback
 from raftd.tasks.context import AttemptCancelled, AttemptFailed, TaskContext
 from raftd.tasks.failure import NotStarted, safe_str

@@ -30,7 +30,7 @@ from raftctl.client.checkpoints.contents import Contents
 from raftctl.client.process.edition import current_edition
 from raftd import errors
 from raftd.base.paths import exists
-from raftd.calls.setup_status import SETUP
+from raftd.environment.setup_status import SETUP
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, IN_CHUNK, RESTORED_MARKER, CheckpointContext
 from raftd.spec.editions import Edition

@@ -32,8 +32,8 @@ from raftctl.client.process.omitted_files import find_omitted
 from raftctl.client.submission import Submission, get_array
 from raftd.base.cron import UTC_NAMES, local_timezone
 from raftd.base.digests import digest_of
-from raftd.calls.setup_status import SETUP
 from raftd.environment.runtime_env import RuntimeEnv
+from raftd.environment.setup_status import SETUP
 from raftd.environment.stored_env import encrypt
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb

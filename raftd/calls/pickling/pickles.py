@@ -31,7 +31,7 @@ from raftd.calls import cloudpickle, type_hints
 from raftd.calls.pickling import reconstructors
 from raftd.calls.pickling.generators import is_generator
 from raftd.calls.pickling.module_index import SCALAR_TYPES, find_in_libraries, find_in_own_modules
-from raftd.calls.setup_status import SETUP
+from raftd.environment.setup_status import SETUP
 
 MAIN_NAMES = ("__main__", "__mp_main__")
 """The main module's names. It has the second in a process that has imported it."""

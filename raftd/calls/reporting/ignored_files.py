@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from raftd.calls import setup_status
-from raftd.environment import submitted_code
+from raftd.environment import setup_status, submitted_code
 from raftd.environment.projects import read_import_hints
 from raftd.spec import git_ignored
 from raftd.spec.file_names import FILES_GUIDE

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from raftd.calls.setup_status import SETUP
 from raftd.environment.projects import read_import_hints
+from raftd.environment.setup_status import SETUP
 
 USE_PROJECT = "project='.' in your executor or pool (project=__file__ for inline dependencies)"
 

@@ -17,7 +17,7 @@ from types import FunctionType, ModuleType
 
 from raftd.calls.reporting import call_warnings
 from raftd.calls.reporting.missing_packages import USE_PROJECT
-from raftd.calls.setup_status import MISMATCHED_PACKAGES
+from raftd.environment.setup_status import MISMATCHED_PACKAGES
 from raftd.environment.user_modules import OF_PROJECT, own_modules
 
 _SDK_DEPENDENCIES = {

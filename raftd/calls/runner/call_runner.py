@@ -15,10 +15,10 @@ from raftd.calls.runner.call_leftovers import CallLeftovers
 from raftd.calls.runner.input_cache import InputCache
 from raftd.calls.runner.undeclared_files import UndeclaredFiles
 from raftd.calls.running_call import RUNNING
-from raftd.calls.setup_status import SETUP
 from raftd.calls.state.env_changes import EnvChanges
 from raftd.calls.state.main_program import PROCESS
 from raftd.environment.runtime_env import MainProgram, RuntimeEnv
+from raftd.environment.setup_status import SETUP
 from raftd.slot.attempt.launch import Launch
 from raftd.slot.protocol.frames import (
     AttemptReport,

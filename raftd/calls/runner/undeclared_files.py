@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from raftd.calls.reporting import call_warnings
-from raftd.calls.setup_status import SETUP
+from raftd.environment.setup_status import SETUP
 from raftd.slot.attempt.work_dirs import walk_visible
 from raftd.spec.file_names import FILES_GUIDE
 

@@ -9,8 +9,8 @@ from functools import wraps
 from traceback import walk_stack
 from typing import Any, Literal, NamedTuple
 
-from raftd.calls.setup_status import SETUP
 from raftd.environment.runtime_env import RuntimeEnv
+from raftd.environment.setup_status import SETUP
 
 _Source = Literal["setup", "import", "call"]
 

@@ -14,7 +14,7 @@ from typing import Any
 from raftd.calls.pickling.generators import is_generator
 from raftd.calls.pickling.module_index import SCALAR_TYPES, Home, namespace_of, read_variable
 from raftd.calls.pickling.variable_pickles import VariablePickler, has_identity
-from raftd.calls.setup_status import MISMATCHED_PACKAGES
+from raftd.environment.setup_status import MISMATCHED_PACKAGES
 
 _TRANSPARENT_TYPES = object, SimpleNamespace, dict, OrderedDict, defaultdict, list, deque, bytearray, set
 _HEAP_TYPE = 1 << 9  # the flag of a class that is not built in

@@ -27,7 +27,6 @@ from raftd.calls.pickling.module_index import read_variable
 from raftd.calls.pickling.pickles import LAZY_IMPORT_TYPE, is_definition
 from raftd.calls.pickling.variable_pickles import import_advice
 from raftd.calls.reporting import call_warnings, ignored_files, missing_files, missing_packages
-from raftd.calls.setup_status import SETUP
 from raftd.calls.state import library_settings, main_import, unsent_state
 from raftd.calls.state.env_changes import EnvChanges
 from raftd.calls.state.imported_objects import ImportedObjects
@@ -36,6 +35,7 @@ from raftd.calls.state.restorer import Restorer
 from raftd.calls.state.stored_calls import StoredCalls
 from raftd.environment import cipher, tracebacks
 from raftd.environment.runtime_env import NO_DECIMAL_CONTEXT, MainProgram, Setup
+from raftd.environment.setup_status import SETUP
 from raftd.environment.snapshot import Patch, Place, Snapshot
 from raftd.environment.submitted_code import entered, note_main, submitted_source
 from raftd.tasks.context import current_context

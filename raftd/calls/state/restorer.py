@@ -30,11 +30,11 @@ from raftd.calls.pickling.variable_pickles import (
     write_place,
 )
 from raftd.calls.running_call import RUNNING
-from raftd.calls.setup_status import SETUP
 from raftd.calls.state.import_hooks import when_imported
 from raftd.calls.state.imported_objects import ImportedObjects, is_mismatched
 from raftd.calls.state.pending_updates import PendingUpdates
 from raftd.environment import cipher
+from raftd.environment.setup_status import SETUP
 from raftd.environment.snapshot import Link, Place, Record, Snapshot
 from raftd.environment.user_modules import own_places
 from raftd.tasks.failure import InputError, safe_str

@@ -25,11 +25,11 @@ from raftd.calls.pickling import pickles
 from raftd.calls.pickling.module_index import Home, read_variable
 from raftd.calls.pickling.reconstructors import set_attributes
 from raftd.calls.pickling.variable_pickles import has_identity, is_special
-from raftd.calls.setup_status import SETUP
 from raftd.calls.state.imported_objects import ImportedObjects, is_mismatched
 from raftd.calls.state.pending_updates import PendingUpdates
 from raftd.calls.state.restorer import forget_received_classes
 from raftd.environment.runtime_env import MainProgram
+from raftd.environment.setup_status import SETUP
 
 _Table: TypeAlias = Sequence[tuple[Home, Any, str | None]]
 """The home, copy and stamp of each object. The stamp is None if each process keeps its own state."""

@@ -1,1 +1,1 @@
-"""Tests for raftd.tasks.render."""
+"""Tests for raftd.render."""
