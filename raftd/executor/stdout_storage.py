@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from raftd.base.tree_removal import remove_tree
 from raftd.blobs.ref import LocalDiskFull, compute_ref
 from raftd.errors import RaftdError, StorageError
 from raftd.executor.config import ExecutorConfig
@@ -101,6 +102,9 @@ class StdoutStorage:
         if stdout.error:
             return not_stored_reason(stdout.error)
         attempt.file_phase = attempt.message = STORING
+        with suppress(OSError):  # in advance, because raftd may crash
+            stdout.link_into(self._kept_dir(attempt))
+        reason = None
         try:
             attempt.stored_stdout = await self._blobs.store_frames(
                 lambda: stdout.frames(stdout.start), stdout.size_bytes, attempt.assignment.task_id
@@ -112,8 +116,9 @@ class StdoutStorage:
         except OSError as error:
             attempt.disk_error, attempt.disk_full = True, is_disk_full(error)
             attempt.file_phase = ""  # it is incomplete, so the log is all there is to keep
-            return not_stored_reason(f"stdout: {error.strerror}")
-        return None
+            reason = not_stored_reason(f"stdout: {error.strerror}")
+        remove_tree(self._kept_dir(attempt))
+        return reason
 
     def on_finished(
         self, attempt: AttemptState, finished: AttemptFinished | None, output: AttemptOutput

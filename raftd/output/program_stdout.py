@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
 from raftd.base.blob_files import HEADROOM_BYTES
+from raftd.base.paths import exists
 from raftd.output.segments import SegmentWriter, read_range
 from raftd.spec.limits import ALWAYS_STORED_STDOUT_BYTES
 from raftd.spec.resources import MIB
@@ -96,8 +97,10 @@ class ProgramStdout:
         segments = [segment for segment in self._writer.segments if segment.end > self.start]
         directory.mkdir(0o700, parents=True, exist_ok=True)
         for number, segment in enumerate(segments):
-            name = f"stdout.{number:05}" if len(segments) > 1 else "stdout"
-            os.link(self._writer.path(segment.start), directory / name)
+            source = self._writer.path(segment.start)
+            target = directory / (f"stdout.{number:05}" if len(segments) > 1 else "stdout")
+            if not (exists(target) and target.samefile(source)):
+                os.link(source, target)
 
     def _skip_to(self, offset: int) -> None:
         self.start = offset

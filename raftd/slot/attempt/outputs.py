@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
-from raftd.base.paths import is_symlink
+from raftd.base.paths import is_symlink, lexists
 from raftd.files.trees import archive_entries
 
 MARKER_SUFFIX = ".storing"
@@ -64,6 +64,11 @@ def keep_outputs(workdir: Path, names: Collection[str] | None, destination: Path
         with suppress(OSError, RecursionError):  # if they cannot be listed, keep everything
             _prune(workdir.resolve(), names)
     workdir.chmod(0o700)
+    with suppress(OSError):  # raftd may have kept the program's stdout first
+        for path in destination.glob("stdout*"):
+            if not lexists(workdir / path.name):
+                path.rename(workdir / path.name)
+        destination.rmdir()
     os.utime(workdir)  # the start of the retention period
     destination.parent.mkdir(0o700, exist_ok=True)
     shutil.move(workdir, destination)

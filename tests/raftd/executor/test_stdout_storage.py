@@ -17,6 +17,7 @@ from raftd.scheduler.attach.messages import Assignment, AttachDown, AttemptFinis
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.editions import Edition
 from raftd.spec.reasons import ReasonCode, code_of
+from raftd.spec.records import BlobRef
 from raftd.spec.resources import MIB
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.support.waiting import eventually
@@ -155,6 +156,24 @@ async def test_stdout_that_cannot_be_uploaded_is_kept(tmp_path: Path) -> None:
             ReasonCode.OUTPUTS_NOT_STORED,
         )
         assert read_kept(report) == seq(500_000)
+
+
+async def test_stdout_would_outlive_a_crash_during_its_upload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kept: list[bytes] = []
+
+    async def put(data: bytes, task_id: int) -> BlobRef:
+        kept.extend(path.read_bytes() for path in sorted(tmp_path.glob("kept/*/stdout*")))
+        return compute_ref(data)
+
+    async with ExecutorHarness(tmp_path) as harness:
+        monkeypatch.setattr(harness.store, "put", put)
+        report = await harness.run(program(1, "seq 500000"))
+
+    assert report.outcome is AttemptOutcome.SUCCEEDED
+    assert b"".join(kept) == seq(500_000)
+    assert not any((tmp_path / "kept").iterdir())
 
 
 async def test_stdout_in_an_unacknowledged_report_is_kept(tmp_path: Path) -> None:

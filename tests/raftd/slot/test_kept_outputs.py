@@ -15,6 +15,7 @@ from raftd.errors import PayloadTooLarge, StorageError
 from raftd.scheduler.attach.messages import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.attempt_stats import STORING
+from raftd.spec.editions import Edition
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.reasons import ReasonCode, code_of
 from raftd.spec.records import BlobRef
@@ -145,6 +146,19 @@ async def test_killing_the_slot_while_storing_keeps_the_outputs(
         await eventually(kept.exists, WAIT_S, "the kept outputs")
 
     assert read_tree(kept) == EXPECTED
+
+
+async def test_killing_the_slot_while_storing_keeps_stdout_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task = replace(script_task("printf %5000s; printf 1 > model", "model"), edition=Edition.V2)
+    async with ExecutorHarness(tmp_path) as harness:
+        await start_storing(harness, monkeypatch, task)
+        harness.executor.supervisor.kill(harness.executor._pool._links[0].serial)
+        kept = kept_dir(await harness.leader.wait_for_report(token(1)))
+        await eventually(lambda: any(kept.rglob("model")), WAIT_S, "the kept outputs")
+
+    assert read_tree(kept) == {"model": "1", "stdout": " " * 5000}
 
 
 @each_kind
