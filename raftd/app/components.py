@@ -98,6 +98,7 @@ class NodeComponents:
                 name=local.name,
                 role=role,
                 kinds=self.registry.offered(self._allow),
+                program_kinds=tuple(name for name, kind in self.registry.kinds.items() if kind.program),
                 client_variables=build_client_env(config, local),
             ),
             incarnation=self.directory.incarnation,

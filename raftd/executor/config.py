@@ -32,6 +32,7 @@ class ExecutorConfig:
         store_id: the node's store id, used to tag every process that the executor spawns.
         role: voter, learner or worker.
         kinds: the supported task kinds. Other assignments are rejected.
+        program_kinds: the kinds that run a command line.
         start_id: a random per-process id. Two of them for the same store and incarnation tell the leader that the
             data directory was duplicated.
         machine_id: see ``raftd.base.capacity.machine_id``.
@@ -54,6 +55,7 @@ class ExecutorConfig:
     name: str
     role: str = "voter"
     kinds: tuple[str, ...] = ()
+    program_kinds: tuple[str, ...] = ("shell",)
     start_id: int = 0
     machine_id: str = ""
     leftover_wait_ms: int = 10_000

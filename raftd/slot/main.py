@@ -46,7 +46,6 @@ from raftd.slot.protocol.frames import (
     Outcome,
     ProcessExited,
     RunRequest,
-    RunsProgram,
     SlotReady,
     StopAcknowledged,
 )
@@ -257,7 +256,6 @@ class Slot:
                     return frame if isinstance(frame, RunRequest) else None
                 case CommandLine():
                     self._interpreters.set_idle(process)
-                    self._channel.send(RunsProgram())
                     self._send_report(self._run_program(frame.argv, request))
                     return None
                 case AttemptReport():

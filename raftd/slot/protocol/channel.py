@@ -32,7 +32,6 @@ from raftd.slot.protocol.frames import (
     ProcessExited,
     ProgressReport,
     RunRequest,
-    RunsProgram,
     SignalRequest,
     SlotReady,
     SpaceClaimed,
@@ -71,7 +70,6 @@ _decoder = msgspec.msgpack.Decoder(
     | AttemptReport
     | StoringPartial
     | PartialFiles
-    | RunsProgram
     | Idle
     | CommandLine
     | Isolated

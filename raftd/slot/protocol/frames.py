@@ -219,10 +219,6 @@ class FilePhase(Frame, tag=26):
     name: str
 
 
-class RunsProgram(Frame, tag=29):
-    """The running attempt's third-party kind has produced a command line, so its stdout is its result."""
-
-
 class OutputsKept(Frame, tag=28):
     """The running attempt's outputs were not stored, and are now in ``RunRequest.kept_dir``."""
 

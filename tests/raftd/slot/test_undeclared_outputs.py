@@ -1,6 +1,7 @@
 """Programs without ``outputs``, on real slot processes with a fake leader and a fake blob store."""
 
 import io
+import os
 import tarfile
 from pathlib import Path
 
@@ -13,11 +14,24 @@ from raftd.files.packing import pack
 from raftd.files.trees import archive_entries
 from raftd.scheduler.attach.messages import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.editions import Edition
 from raftd.spec.file_layout import FileLayout
+from raftd.spec.reasons import ReasonCode, code_of
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
 
 pytestmark = pytest.mark.ci
+
+PLUGIN = """
+from raftd.tasks.registry import task
+
+script = task("script", program=list)(print)
+
+@task("call")
+def call(ctx, args):
+    open("scratch", "w").close()
+    raise ValueError
+"""
 
 
 def script_task(task_id: int, script: str, **files: str) -> Assignment:
@@ -40,6 +54,25 @@ async def test_written_files_are_stored_also_after_a_failure(tmp_path: Path) -> 
             report = await harness.run(task)
             assert (report.outcome, read_outputs(harness, report)) == (outcome, expected)
             assert not report.stats.undeclared_files_deleted
+
+
+async def test_plugin_kind_keeps_files_and_stdout_only_if_it_is_a_program(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (metadata := tmp_path / "plugin-1.dist-info").mkdir()
+    (metadata / "METADATA").write_text("Name: plugin\n")
+    (metadata / "entry_points.txt").write_text("[raftd.tasks]\nscript = plugin:script\ncall = plugin:call\n")
+    (tmp_path / "plugin.py").write_text(PLUGIN)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    task = script_task(1, "printf 2 > new; printf %5000s")
+    async with ExecutorHarness(
+        tmp_path / "node", kinds=("script", "call"), program_kinds=("script",)
+    ) as harness:
+        report = await harness.run(replace(task, kind="script", edition=Edition.V2))
+        assert (read_outputs(harness, report), report.inline_blobs) == ({"new": b"2"}, (b" " * 5000,))
+
+        report = await harness.run(replace(script_task(2, ""), kind="call", edition=Edition.V2))
+        assert (code_of(report.reason), report.output_files) == (ReasonCode.TASK_ERROR, ())
 
 
 async def test_nothing_is_stored_unless_a_private_directory_has_changed(tmp_path: Path) -> None:
