@@ -152,17 +152,17 @@ PROGRAMS = {
         assert len(set(client.gather(client.map(project.apply, (os.getpid for stats["rows"] in range(6)))))) == 1
         assert not messages
         """,
-    "counter that no call uses neither repeats numbers nor the initializer": """
+    "sweep that also changes an imported counter warns of the rewound generator": """
         from noise import draw
         from project import stats
         def scaled(): return scale, draw()
         with Pool() as pool:
-            numbers = [pool.submit(scaled).result()[1] for scale in (1,)]
+            scale = 1
+            numbers = [pool.submit(scaled).result()[1]]
             for scale in 2, 3, 4:
                 stats["done"] += 1
-                project.progress = scale
                 numbers.append(pool.submit(scaled).result()[1])
-        assert len(set(numbers)) == 4 and not messages
+        assert len(messages) == 1 and "noise.rng" in messages[0]
         """,
     "assigned variable of a module arrives": """
         def read(): return project.RATE
