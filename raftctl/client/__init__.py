@@ -1,4 +1,6 @@
 """The task client. It discovers the leader, retries requests idempotently, and treats payloads as bytes.
 
-Start with `connection`. This module imports nothing, because task processes import `models` and must not load gRPC.
+Start with `connection`. Task processes import `models`, so this module must not load gRPC.
 """
+
+from raftctl.client import pickled_names  # noqa: F401  # registers the aliases
