@@ -913,7 +913,6 @@ class AsyncClient(AsyncCaller, FileTransfers):
         background.validate_collectable(record, owner or (await self.whoami()).owner)
         with task_error_context(task_id):
             future = await self._session.driver.attach(record)
-        self._connection.collector.owners.add(owner)
         self._on_read(record)
         return future
 

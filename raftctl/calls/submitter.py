@@ -309,6 +309,7 @@ class CallSubmitter:
         message = wire.encode_submission(replace(self.template, priority=priority))
         message.name = name  # not validated: a function may be called `all` or `t1`
         env.add_to(message)
+        self._connection.collector.owners.add(message.owner)
         if self.template.outputs or any(map(is_upload, self.template.files)):  # a download may replace them
             self._connection.uploader.metadata.add_to(message, self.template)
         if not env.submitter_id:

@@ -29,7 +29,8 @@ class Collector:
 
     Attributes:
         is_automatic: whether the SDK's methods collect what they return. Commands collect after writing it instead.
-        owners: those that the program has named, as with ``owner=``. It collects their tasks besides its own.
+        owners: those for whom the program has submitted work. It collects their tasks besides its own. Other
+            threads may add to it.
     """
 
     def __init__(self, router: Router) -> None:
@@ -76,7 +77,7 @@ class Collector:
                     with suppress(TimeoutError):
                         await asyncio.wait_for(self._is_flushing.wait(), LINGER_S)
                 batch = [self._pending.popleft() for _ in range(min(len(self._pending), MAX_COLLECTED))]
-                request = pb.CollectRequest(tasks=dict(batch), owners=filter(None, self.owners))
+                request = pb.CollectRequest(tasks=dict(batch), owners=self.owners - {""})
                 await self._router.call(lambda s: s.scheduler.Collect, request, TIMEOUT_S)
         except RaftdError as error:  # a viewer, for example, may not collect
             log.debug("cannot collect tasks: %s", error)

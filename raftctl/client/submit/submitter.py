@@ -178,7 +178,6 @@ class TaskSubmitter:
     def on_accepted(self, accepted: Accepted, message: pb.Submission) -> None:
         """Record the success of `submit_alone`."""
         self._last.record(accepted)
-        self._collector.owners.add(message.owner)
         self._keepalive.mark_submitted(message.files.values())
 
     async def _describe_files(self, message: pb.Submission, item: Submission, request_id: str) -> None:

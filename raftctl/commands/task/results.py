@@ -67,10 +67,9 @@ async def print_results(
         _check_map_format(options, tasks[0])
     if (file := options.output_file) is not None and len(tasks) > 1:
         raise UsageError(f"-o {file} requires a single task, got {len(tasks)}", _suggest_file(tasks[0], file))
-    if (
-        len(tasks) == 1 and tasks[0].state is not TaskState.SUCCEEDED
-    ):  # `client.result` raises with its reason
-        _collect(client, tasks)
+    # For a single failed task, `client.result` raises with its reason.
+    if len(tasks) == 1 and tasks[0].state is not TaskState.SUCCEEDED:
+        _collect(options, client, tasks)
     readable = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
     results, tiles, lost = {}, [], {}
     async for task, content in read_each(readable, partial(_read_result, client)):
@@ -98,14 +97,16 @@ async def print_results(
         values = [_dump_result(task, results.get(task.task_id), versions.get(task.task_id)) for task in tasks]
         with interrupts.interruptible():
             output.emit(options, output.unwrap_single(values), results, lambda: "")
-    _collect(client, [task for task in tasks if task.task_id not in lost])
+    _collect(options, client, [task for task in tasks if task.task_id not in lost])
     if lost:
         raise next(iter(lost.values()))
     _raise_if_failed(tasks, _NO_RESULT)
 
 
-def _collect(client: AsyncClient, tasks: Sequence[Task]) -> None:
+def _collect(options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task]) -> None:
     """Collect the tasks whose results were printed, unless the last of them cannot be written."""
+    if options.format is OutputFormat.NAME:  # only their ids were
+        return
     with interrupts.interruptible():
         sys.stdout.flush()
     client._internal.tasks.collect_results(tasks)
@@ -172,7 +173,7 @@ async def print_table(
         )
         sys.stdout.flush()  # before the warnings
     omitted = {*lost, *(task.task_id for task in binary)}
-    _collect(client, [task for task in tasks if task.task_id not in omitted])
+    _collect(options, client, [task for task in tasks if task.task_id not in omitted])
     warn_omitted(options, tasks, table)
     if lost:
         output.print_error(f"warning: {format_subject(list(lost))} an empty cell for an incomplete result")
@@ -239,7 +240,7 @@ async def save_image(
         raise CliError(message, hint)
     frame = image.assemble([tile async for _, tile in read_each(tasks, partial(image.fetch_tile, client))])
     image.write_image(frame, file)
-    _collect(client, tasks)
+    _collect(options, client, tasks)
     output.emit(options, {"output": str(file)}, [str(file)], lambda: f"{file}: {frame.width}x{frame.height}")
 
 

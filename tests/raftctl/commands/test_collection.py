@@ -8,6 +8,7 @@ import pytest
 from raftctl import Client, Submission
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.editions import Edition
+from tests.raftctl.calls.sample_calls import wait_until_accepted
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 
@@ -48,6 +49,8 @@ def test_small_tasks_do_not_evict_an_undownloaded_file(
         ("result j1", []),
         ("result j1 -o json", []),
         ("result j1 -o csv", []),
+        ("result j1 -o name", ["t1", "t2"]),
+        ("result j1 --sort task_id -q", ["t1", "t2"]),
         ("logs t1", ["t2"]),
         ("logs -f t1", ["t2"]),
         ("logs j1", []),
@@ -125,6 +128,30 @@ def test_sdk_collects_what_it_returns(cli: CliRunner, cluster: ThreadedCluster, 
         list(client.logs("t2"))
         client.download_files("t4", tmp_path)
     assert uncollected(cli) == ["t3"]
+
+
+def test_administrator_who_trusts_another_owners_call_does_not_collect_it(
+    cli: CliRunner, cluster: ThreadedCluster
+) -> None:
+    with Client(cluster.endpoints) as client:
+        task_id = client.with_options(owner="anna").enqueue(abs, -7).task_id
+    cluster.finish_task(task_id, inline=pickle.dumps(7))
+    cluster.submit(owner="anna", edition=Edition.V2, keep_result=True)
+    finish(cluster, "t2")
+    with Client(cluster.endpoints) as client:
+        assert client.future(task_id, owner="anna").result() == 7
+        assert client.result("t2") == b"42\n"
+    assert uncollected(cli) == ["t2"]
+
+
+def test_program_collects_the_files_of_calls_that_it_made_for_another_owner(
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    with Client(cluster.endpoints) as client:
+        wait_until_accepted(future := client.with_options(owner="anna", outputs="model.bin").call(abs, -7))
+        cluster.finish_task("t1", inline=pickle.dumps(7), files={"model.bin": b"weights"})
+        client.download_files(future, tmp_path)
+    assert uncollected(cli) == []
 
 
 @pytest.mark.parametrize("chunksize", [1, 2])
