@@ -78,7 +78,8 @@ def _validate_totals(state: State, owner: str) -> Rejection | None:
             return Rejection(
                 "rejected",
                 f"{owner or 'this owner'} has {used} {unit} (limit: {setting}={limit}), including {', '.join(names)}",
-                f"raftctl result {names[0]} (with --into DIR for files), or raftctl task purge {' '.join(names)}; "
+                f"raftctl result {names[0]} -o json (with --into DIR for files), "
+                f"or raftctl task purge {' '.join(names)}; "
                 f"to list all: raftctl task list --mine --uncollected; {_NO_KEEP}",
             )
     return None

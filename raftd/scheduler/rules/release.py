@@ -33,7 +33,7 @@ def release(ctx: ApplyContext, command: Release) -> Reply:
     state, digests, count = ctx.state, list(command.digests), 0
     payloads = []
     for task in filter(_is_releasable, filter(None, map(state.tasks.get, command.task_ids))):
-        state.release_task(task, ctx.index)
+        state.release_task(task)
         count += 1
         if isinstance(task.result, BlobRef):
             digests.append(task.result.digest)

@@ -195,7 +195,7 @@ def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -
     if spec.resources is not None:
         existing = find_schedule(state, spec) if command.replaces else None
         rejection = rejection or validate_named_limits(state, (spec,), existing[0].id if existing else 0)
-    if spec.keep_result or spec.outputs:
+    if spec.keep_result or spec.outputs or spec.kind == "shell":
         rejection = rejection or validate_budget(state, (spec,), 1 if array is None else count)
     rejection = rejection or validate_queue(state, count)
     return rejection or validate_queue_bytes(

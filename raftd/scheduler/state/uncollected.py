@@ -13,6 +13,7 @@ from typing import Literal
 from raftd.scheduler.state.model import Task, TaskSpec, TaskState
 from raftd.scheduler.state.ordered_keys import OrderedKeys
 from raftd.scheduler.state.sizes import FinishedSizes
+from raftd.spec.file_names import input_files
 from raftd.spec.records import BlobRef
 from raftd.spec.task_variables import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
 
@@ -42,8 +43,12 @@ def is_collectable(task: Task) -> bool:
 
 
 def adds_uncollected(spec: TaskSpec) -> bool:
-    """Return whether a task is expected to finish uncollected. Undeclared files and checkpoints are not known yet."""
-    is_kept = bool(spec.outputs) or (spec.keep_result and not _is_unattended(spec))
+    """Return whether a task is expected to finish uncollected.
+
+    A program with input files counts, because it runs in a private directory and keeps whatever it writes.
+    """
+    may_write = spec.kind == "shell" and bool(spec.inputs or input_files(dict(spec.files)))
+    is_kept = bool(spec.outputs) or ((spec.keep_result or may_write) and not _is_unattended(spec))
     return is_kept and bool(spec.edition) and not spec.no_keep
 
 

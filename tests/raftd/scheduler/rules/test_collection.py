@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.state.commands import Collect, Evict, Fire, Purge, RecordBlob, SetSettings
+from raftd.scheduler.state.commands import Collect, Evict, Fire, Purge, RecordBlob, Release, SetSettings
 from raftd.scheduler.state.model import AttemptOutcome, Schedule, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Affected, Rejection
 from raftd.spec.arrays import ArrayRange
@@ -42,6 +42,8 @@ def finish(
     task_ids = submit(world, spec, count)
     for task_id in task_ids:
         world.occupy(task_id)
+        if file:
+            world.propose(RecordBlob(file, ("n1",), task_id))
         world.vacate(task_id, outcome, output_files=(("model", file),) if file else (), locations=("n1",))
     return task_ids
 
@@ -154,6 +156,14 @@ def test_reading_a_failure_does_not_collect_the_result_of_its_retry() -> None:
     assert retained_after(world, 2 * WEEK_MS) == [task_id]
 
 
+def test_call_that_is_released_during_its_download_is_collected() -> None:
+    world = make_world()
+    [task_id] = finish(world, ATTACHED, file=MODEL)
+    downloaded = Collect(((task_id, world.task(task_id).changed_index),))
+    world.propose(Release((task_id,)))
+    assert world.propose(downloaded) == Affected(1, None)
+
+
 @pytest.mark.parametrize(
     ("setting", "limit"),
     [
@@ -176,6 +186,17 @@ def test_budget_rejects_only_the_owners_work_that_would_add_to_it(setting: str, 
         finish(world, spec)
     collect(world, *task_ids)
     submit(world, DETACHED)
+
+
+def test_exhausted_budget_rejects_an_attached_program_only_if_it_has_a_private_directory() -> None:
+    world = make_world(max_uncollected_tasks=1)
+    world.register("n2", kinds=("shell",))
+    finish(world, DETACHED, file=MODEL)
+    program = replace(ATTACHED, kind="shell", args=("train",))
+    with_input = replace(program, files=(("model", MODEL.digest),))
+    assert "--no-keep" in reject(world, with_input).hint
+    submit(world, program)
+    submit(world, replace(with_input, no_keep=True))
 
 
 def test_detached_job_must_fit_the_budget() -> None:
@@ -220,6 +241,7 @@ def test_evict_deletes_only_collected_tasks_and_frees_their_blobs() -> None:
     collected, uncollected = finish(world, DETACHED, file=MODEL)[0], finish(world, DETACHED)[0]
     [unread] = finish(world, ATTACHED)
     collect(world, collected)
+    assert world.state.blob(MODEL.digest) is not None
     world.propose(Evict((collected, uncollected, unread, 99)))
     assert retained_after(world, 0) == [uncollected, unread]
     assert world.state.blob(MODEL.digest) is None
