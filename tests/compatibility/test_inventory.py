@@ -30,6 +30,7 @@ INTERNAL = re.compile(r"""(?x)
     | \w+\ path\ (\.?pip/pip\.conf|(uv/)?uv\.toml|pipx_metadata\.json|loadavg)  # other programs' files
     | \S+\ pickled\ as\ raftctl\..*                                           # calls pickle these by public name
     | raftd\.errors:LegacyCluster                                             # was never raised on a node
+    | raftctl:(Async|Blocking)?Caller\ \#\d.*                                  # only `with_options` constructs them
     | raftctl\.commands\.render\.scenes:UNWRAPPED                               # only its own client read it
     """)
 """Matches the entries (``NAME``) and facts (``NAME FACT``) of a release's inventories that may change freely."""
