@@ -26,9 +26,11 @@ STRUCTS = r"""
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
     codec.entries:(_BatchHeader|_Changes|_Bootstrap) leader.decommission:DecommissionProgress output.batches:Piece
     rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile
-    storage.wal:LogEnd environment.runtime_env:(MainProgram|Setup|RuntimeEnv|_VersionHeader) dask_values:StoredValue
+    storage.wal:LogEnd environment.runtime_env:(MainProgram|Setup|RuntimeEnv)
+    stored_env:_VersionHeader dask_values:StoredValue
     environment.snapshot:Patch
-    spec.checkpoints:(CheckpointContext|ResumePoint) tasks.projects:(ImportHints|ProjectOptions) install.bundle:Manifest
+    spec.checkpoints:(CheckpointContext|ResumePoint) environment.projects:(ImportHints|ProjectOptions)
+    install.bundle:Manifest
 """
 ENUMS = r"""
     replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
@@ -38,7 +40,7 @@ ENUMS = r"""
 CONSTANTS = r"""
     storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL) (?<!channel):_?MAGIC :MARK
     :PACKED_BLOB_BYTES :QUIET_TAG locations:([A-Z_]+|encode_item)
-    :SCENE_PIN runners.map_input:SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
+    :SCENE_PIN wrappers.map_input:SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
     render.image:HEADER render.scenes:ROOT_NAME
     discovery.cluster_paths:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
     backup_archive:(MANIFEST|BLOBS|CHECKSUM|MISSING|SINGLE_HOST|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)
@@ -48,7 +50,7 @@ CONSTANTS = r"""
     spec.arrays:SLURM_\w+ spec.task_variables:(NOT_IN_BACKUP|BACKGROUND_JOB) spec.attempt_stats:(STAGING|STORING)
     spec.checkpoints:IN_CHUNK checkpoints.attempt:_KINDS checkpoints.download:PICKLE_NAME
     base.extras:INSTALLATIONS install.host_script:_BUILD_NAME discovery.cluster_paths:_INSTALLED
-    kept_outputs:KEPT_DIRECTORY tasks.projects:(HINTS|OPTIONS)_FILE missing_packages:IN_PROJECT_ATTRIBUTE
+    kept_outputs:KEPT_DIRECTORY environment.projects:(HINTS|OPTIONS)_FILE missing_packages:IN_PROJECT_ATTRIBUTE
     environment.runtime_env:NO_DECIMAL_CONTEXT state.checksums:STATE_SUFFIX install.bundle:_MANIFEST
     spec.file_names:(MAP_INPUT|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|INDEX_SEPARATOR)
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)

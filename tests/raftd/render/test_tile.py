@@ -239,7 +239,7 @@ def test_all_asset_formats_load_with_any_thread_count(tmp_path: Path) -> None:
     file.write_bytes(make_bundle(write_formats_scene(tmp_path / "scene")))
     program = """
 import sys
-from raftd.render import __main__ as reference, tile
+from raftd.render import reference, tile
 tile._RENDERING_THREADS, tile._LOADING_THREADS = map(int, sys.argv[1:3])
 sys.exit(reference.main(sys.argv[3:]))
 """

@@ -70,7 +70,7 @@ import pickle, sys
 from functools import partial
 from types import SimpleNamespace
 from raftd.calls.wrappers import call_parts, chunks
-from raftd.calls.reporting import locations
+from raftd.base import locations
 from raftd.calls.state.main_program import PROCESS
 from msgspec.structs import replace
 from raftd.environment import runtime_env
