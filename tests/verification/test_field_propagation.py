@@ -117,7 +117,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         Step.STORAGE | Step.CLIENT: ["not_before_ms", "after"],
         Step.STORAGE | Step.PACKED: [
             "uncharged_attempts", "upstream_failed", "attempts_before_retry", "input_waits", "oom_limits",
-            "lease_expiries",
+            "lease_expiries", "pinned_bytes",
         ],
         Step.STORAGE: ["pinned_blobs"],
     },

@@ -23,7 +23,7 @@ MUTABLE_FIELDS: dict[type[Struct], str] = {
     Task: "id job_id state not_before_ms attempts failures "
     "crashes lease_expiries uncharged_attempts result reason finished_at_ms changed_index "
     "after output_files pinned_blobs schedule upstream_failed attempts_before_retry input_waits oom_limits "
-    "checkpoint first_checkpoint_attempt released stored_stdout partial_files",
+    "checkpoint first_checkpoint_attempt released stored_stdout partial_files pinned_bytes",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms finished_at_ms outcome reason stopping "
     "extra_slots token_verifier gpus stats",
     Job: "id first_task_id total pending running succeeded failed cancelled evicted_count stopping finished_at_ms "

@@ -558,7 +558,8 @@ def finish_attempt(
     settled = _apply_settlement(ctx, task, finished, settlement, result)
     if task.pinned_blobs and task.spec.edition is not Edition.V1:
         returned = [result, stored_stdout, *(ref for _, ref in output_files)]
-        settled = replace(settled, pinned_blobs=_keep_own_blobs(state, task, returned, reason, stats))
+        sizes = _keep_own_blobs(state, task, returned, reason, stats)
+        settled = replace(settled, pinned_blobs=tuple(sizes), pinned_bytes=sum(sizes.values()))
     if output_files:
         if settled.state is TaskState.SUCCEEDED:
             settled = replace(settled, output_files=output_files)
@@ -591,8 +592,8 @@ def _keep_own_blobs(
     returned: list[bytes | BlobRef | None],
     reason: Reason | None,
     stats: AttemptStats,
-) -> tuple[str, ...]:
-    """Return the blobs that stay with a task's record: those of ``ctx.blobs.put``, which a result may name.
+) -> dict[str, int]:
+    """Return the sizes by digest of the blobs from ``ctx.blobs.put``. They stay, because a result may name them.
 
     Args:
         returned: the result, stdout and output files of the attempt that has just ended.
@@ -600,9 +601,10 @@ def _keep_own_blobs(
     for digest in stats.intermediate_blobs:
         protect_from_release(state, digest)
     if task.spec.kind == "shell" or code_of(reason) == ReasonCode.OUTPUTS_NOT_STORED:
-        return ()  # these are the remains of an interrupted upload
+        return {}  # these are the remains of an interrupted upload
     others = {*stats.intermediate_blobs, *(ref.digest for ref in returned if isinstance(ref, BlobRef))}
-    return tuple([digest for digest in task.pinned_blobs if digest not in others and state.blob(digest)])
+    records = [state.blob(digest) for digest in task.pinned_blobs if digest not in others]
+    return {record.ref.digest: record.ref.size_bytes for record in filter(None, records)}
 
 
 def _restart_queue_timeouts(ctx: ApplyContext, job: Job, timeout_ms: int) -> None:

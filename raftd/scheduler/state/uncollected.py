@@ -59,7 +59,9 @@ def _is_unattended(spec: TaskSpec) -> bool:
 
 def stored_bytes(task: Task) -> int:
     """Return the size of the blobs that a finished task has produced."""
-    size_bytes = task.result.size_bytes if isinstance(task.result, BlobRef) and not task.released else 0
+    size_bytes = task.pinned_bytes
+    if isinstance(task.result, BlobRef) and not task.released:
+        size_bytes += task.result.size_bytes
     for _, ref in task.output_files or task.partial_files:
         size_bytes += ref.size_bytes
     if task.stored_stdout is not None:

@@ -144,6 +144,15 @@ def test_blob_that_a_task_stored_lives_as_long_as_its_record(
     assert not calls.stored
 
 
+def test_blob_that_a_task_stored_counts_as_uncollected(calls: CallWorld) -> None:
+    spec = TaskSpec("noop", owner="anna", edition=Edition.V2, keep_result=True)
+    calls.occupy(task_id := calls.accept(submission("detached", spec)).first_task_id)
+    store_during_attempt(calls, task_id, OTHER, RESULT)
+    calls.vacate(task_id, result=RESULT)
+    totals = calls.state.indexes.uncollected.by_owner["anna"]
+    assert totals.stored_bytes == OTHER.size_bytes + RESULT.size_bytes
+
+
 def test_blob_of_an_earlier_attempt_stays_too(calls: CallWorld) -> None:
     store_during_attempt(calls, task_id := calls.start_call(), OTHER)
     calls.propose(RecordBlob(RESULT, (), task_id))  # never stored
