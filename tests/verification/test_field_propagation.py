@@ -423,4 +423,5 @@ def test_graph_preserves_submission_fields(name: str) -> None:
     _, changed = submissions_differing_in(name)
     placeholder = Graph({"a": Submission("noop")})  # the tasks to encode are passed separately
     [graph_task] = wire.encode_graph(placeholder, [wire.LinkedTask(changed)]).tasks
-    assert graph_task.submission == wire.encode_submission(changed)
+    wire.mark_detached(expected := wire.encode_submission(changed))
+    assert graph_task.submission == expected
