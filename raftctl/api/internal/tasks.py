@@ -6,7 +6,7 @@ from typing import TypeAlias, TypeVar
 
 from raftctl.client import wire
 from raftctl.client.connection import Connection
-from raftctl.client.models import Requeued, Task, TaskState
+from raftctl.client.models import Job, Requeued, Task, TaskState
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.pagination import PAGE_SIZE, list_tasks
 from raftctl.client.reads.snapshots import MAX_CONCURRENT_READS
@@ -64,6 +64,14 @@ class TaskOperations:
         )
         async for task in list_tasks(self.follower if stale else self._connection.sender, request, limit):
             yield task
+
+    async def list_with_files(self, job: Job, limit: int) -> list[Task]:
+        """Return a sample of a job's tasks that have output files."""
+        request = pb.ListTasksRequest(job_id=job.job_id, states=[pb.TASK_STATE_SUCCEEDED])
+        # A 1.x node lacks this filter, but also has no uncollected work, and no undeclared files.
+        request.with_files = job.uncollected_count > 0
+        tasks = list_tasks(self._connection.sender, request, None if job.graph else limit)
+        return [task async for task in tasks if task.output_files]
 
     async def read_page(
         self, state: TaskState, job_id: str, *, cursor: str, size: int, newest_first: bool, stale: bool

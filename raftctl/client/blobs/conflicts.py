@@ -10,6 +10,7 @@ from pathlib import Path
 
 from raftctl.base.identifiers import parse_id
 from raftctl.base.text import pluralize, sanitize
+from raftctl.client.blobs.download_history import DownloadHistory
 from raftctl.client.blobs.metadata import get_path_id
 from raftctl.client.models import Task, TaskState
 from raftd.base.digests import digest_of_file
@@ -26,7 +27,7 @@ class ConflictGuard:
     """Installs one task's downloaded files, and keeps both versions instead of replacing:
 
     - a file that was uploaded to the task, and has changed since;
-    - any other file with different contents, if the task did not declare it as an output;
+    - any other file with different contents that no download wrote, if the task did not declare it as an output;
     - any file with different contents, if the task has failed.
 
     Args:
@@ -39,6 +40,8 @@ class ConflictGuard:
 
     def __init__(self, task: Task, directory: Path, *, may_repeat: bool = True) -> None:
         self._task, self._directory, self._may_repeat = task, directory, may_repeat
+        self._is_undeclared = task.kind == "shell" and not task.outputs
+        self._history = DownloadHistory()
         self.conflicts: dict[Path, Path] = {}
 
     def find_uploaded_digest(self, name: str, archived_digest: str = "") -> str:
@@ -65,22 +68,25 @@ class ConflictGuard:
     def install(self, temp_path: Path, path: Path, *, mode: int, uploaded_digest: str) -> None:
         """Rename a complete download to `path`, or next to it. `mode` is the one that it had in the task."""
         is_partial = self._task.state is not TaskState.SUCCEEDED
-        is_undeclared = self._task.kind == "shell" and not self._task.outputs
-        if not (is_partial or is_undeclared or uploaded_digest) or not is_file(path):
+        if not (is_partial or self._is_undeclared or uploaded_digest) or not is_file(path):
             temp_path.replace(path)
-            return
-        with _locked(path.parent):  # concurrent commands must not both find the file unchanged
-            digest = _hash(path)
-            if is_partial or not uploaded_digest:
-                is_safe = digest == _hash(temp_path)
-            else:
-                is_safe = digest == uploaded_digest or self._is_repeat(temp_path, path, digest)
-            if not is_safe:
-                stem = os.fsdecode(os.fsencode(path.name)[:_MAX_STEM_BYTES])
-                self.conflicts[path] = path.with_name(f"{stem}.t{parse_id(self._task.task_id)}")
-            elif not is_symlink(temp_path):
-                _keep_access(temp_path, path.stat(), mode)
-            temp_path.replace(self.conflicts.get(path, path))
+        else:
+            with _locked(path.parent):  # concurrent commands must not both find the file unchanged
+                if not self._may_replace(temp_path, path, uploaded_digest):
+                    stem = os.fsdecode(os.fsencode(path.name)[:_MAX_STEM_BYTES])
+                    self.conflicts[path] = path.with_name(f"{stem}.t{parse_id(self._task.task_id)}")
+                elif not is_symlink(temp_path):
+                    _keep_access(temp_path, path.stat(), mode)
+                temp_path.replace(self.conflicts.get(path, path))
+        if self._is_undeclared:
+            self._history.add(self.conflicts.get(path, path))
+
+    def _may_replace(self, temp_path: Path, path: Path, uploaded_digest: str) -> bool:
+        if self._task.state is not TaskState.SUCCEEDED:
+            return _hash(path) == _hash(temp_path)
+        if not uploaded_digest:
+            return self._history.is_unmodified(path) or _hash(path) == _hash(temp_path)
+        return (digest := _hash(path)) == uploaded_digest or self._is_repeat(temp_path, path, digest)
 
     def _is_repeat(self, temp_path: Path, path: Path, digest: str) -> bool:
         """Return whether a file came from this task. Another task may have appended the same row, so compare mtimes."""

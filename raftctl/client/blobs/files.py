@@ -123,9 +123,9 @@ class FileTransfers(ABC):
     ) -> list[Path]:
         """Download a task's output files and return their paths. Existing files are overwritten.
 
-        If an input file has changed here since its upload, or another file differs from a partial or undeclared
-        one, both versions are kept: the task's gets its id as a suffix. The files are synced to disk
-        before this method returns.
+        If an input file has changed here since its upload, a partial file differs from the existing one, or an
+        undeclared file differs from one that you wrote or edited, both versions are kept: the task's gets its id as
+        a suffix. The files are synced to disk before this method returns.
 
         Args:
             task: a successful task, as a `Selector`. A name must be one of yours.

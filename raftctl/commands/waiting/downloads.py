@@ -33,17 +33,24 @@ from raftd.files.names import TASK_DIR
 SYNC_INTERVAL_S = 5.0
 
 
-def mention_files(options: GlobalOptions, ids: Sequence[str]) -> None:
-    """Explain how to download the output files of these tasks and jobs, if there are any."""
+def mention_files(options: GlobalOptions, ids: Sequence[str], tasks: Sequence[Task] = ()) -> None:
+    """Explain how to download the output files of these ids, if there are any. `tasks` is a sample of them."""
     if ids:
-        output.notify(options, f"to download the output files: {prog()} result {' '.join(ids)} --into DIR")
+        into = shlex.quote(_suggest_directory(tasks))
+        output.notify(options, f"to download the output files: {prog()} result {' '.join(ids)} --into {into}")
+
+
+def _suggest_directory(tasks: Sequence[Task]) -> str:
+    """Return a value for ``--into`` with which these tasks' files do not collide."""
+    names = [name for task in tasks for name in task.output_files or task.partial_files]
+    return "DIR" if len(names) == len(set(names)) else "DIR/{}"
 
 
 def mention_partial_files(options: GlobalOptions, tasks: Sequence[Task], into: str = "") -> None:
     """Explain how to download the files that failed tasks left, and warn of those that were not kept."""
     warn_missing_files(tasks)
     if ids := dict.fromkeys(task.job_id or task.task_id for task in tasks if task.partial_files):
-        command = views.tasks.format_partial_command(" ".join(ids), into)
+        command = views.tasks.format_partial_command(" ".join(ids), into or _suggest_directory(tasks))
         output.notify(options, f"to download the partial files: {command}")
 
 

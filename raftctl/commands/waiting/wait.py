@@ -45,7 +45,7 @@ from raftd.errors import ExitCode, RaftdError, TaskFailed, TaskNotFound
 from raftd.spec.file_names import PROJECT
 
 _FILE_SAMPLE_TASKS = 100
-"""How many of an array's programs ``wait`` checks for files. Without ``--out``, only some may have written any."""
+"""How many of an array's tasks ``wait`` checks for colliding file names."""
 
 MAX_CONCURRENT_WATCHES = 16
 """The limit on concurrent job watches, each of which needs its own stream."""
@@ -76,13 +76,13 @@ async def wait_for_selectors(
 
 async def _suggest_download(options: GlobalOptions, client: AsyncClient, items: Sequence[Task | Job]) -> None:
     """Explain how to download the output files of finished tasks and jobs, if they have any."""
-    ids = [item.task_id for item in items if isinstance(item, Task) and item.output_files]
+    tasks = [item for item in items if isinstance(item, Task) and item.output_files]
+    ids = [task.task_id for task in tasks]
     for job in (item for item in items if isinstance(item, Job)):
-        limit = None if job.graph else _FILE_SAMPLE_TASKS if job.kind == "shell" else 1
-        tasks = client.tasks(job=job.job_id, states=[TaskState.SUCCEEDED], limit=limit)
-        if [task async for task in tasks if task.output_files]:
+        if sample := await client._internal.tasks.list_with_files(job, _FILE_SAMPLE_TASKS):
             ids.append(job.job_id)
-    mention_files(options, ids)
+            tasks += sample
+    mention_files(options, ids, tasks)
 
 
 async def _warn_older_failure(options: GlobalOptions, client: AsyncClient, resolution: Resolution) -> None:
@@ -230,7 +230,7 @@ async def _follow(
     warn_oom_kills(printed)
     if (downloader := printer.downloader) is not None:
         has_files = any(task.output_files and not downloader.should_fetch(task) for task in printed)
-        mention_files(options, [ident] if has_files else [])
+        mention_files(options, [ident] if has_files else [], printed)
     unsuccessful = [task.task_id for task in printed if task.state is not TaskState.SUCCEEDED]
     if unsuccessful and printer.downloader is not None:
         printer.downloader.suggest_download(ident)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import io
 import os
+import shlex
 import stat
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -136,12 +137,48 @@ def test_undeclared_files_replace_only_unchanged_uploads(cli: CliRunner, cluster
 
 
 @pytest.mark.ci
-def test_wait_mentions_files_that_only_a_later_task_wrote(cli: CliRunner, cluster: ThreadedCluster) -> None:
+@pytest.mark.parametrize("first_state", [pb.TASK_STATE_SUCCEEDED, pb.TASK_STATE_FAILED])
+def test_rerun_replaces_undeclared_downloads_unless_they_were_edited(
+    cli: CliRunner, cluster: ThreadedCluster, first_state: pb.TaskState.ValueType
+) -> None:
+    for number, state in enumerate((first_state, pb.TASK_STATE_SUCCEEDED, pb.TASK_STATE_SUCCEEDED), 1):
+        cli("run", "-d", "true")
+        cluster.finish_task(f"t{number}", state, files={"log": b"%d" % number, "model": b"%d" % number})
+    cli("result", "t1", "--into", "out", "--partial")
+    assert read_tree("out") == {"log": "1", "model": "1"}
+
+    assert not cli("result", "t2", "--into", "out").code
+    assert read_tree("out") == {"log": "2", "model": "2"}
+
+    Path("out/log").write_text("edited")
+    assert cli("result", "t3", "--into", "out").code
+    assert read_tree("out") == {"log": "edited", "log.t3": "3", "model": "3"}
+
+
+@pytest.mark.ci
+def test_suggested_download_separates_tasks_that_wrote_the_same_name(
+    cli: CliRunner, cluster: ThreadedCluster
+) -> None:
+    cli("run", "-d", "--array", "1-4", "true")
+    for number, state in enumerate([pb.TASK_STATE_SUCCEEDED] * 2 + [pb.TASK_STATE_FAILED] * 2, 1):
+        cluster.finish_task(f"t{number}", state, files={"log": b"%d" % number})
+
+    for line in cli("wait", "j1").err.splitlines():
+        if line.startswith("to download"):
+            cli(*shlex.split(line.partition("raftctl ")[2]))
+    assert read_tree("DIR") == {f"{number}/log": str(number) for number in range(1, 5)}
+
+
+@pytest.mark.ci
+def test_wait_mentions_files_that_only_a_later_task_wrote(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.commands.waiting.wait._FILE_SAMPLE_TASKS", 1)
     cli("run", "-d", "--array", "1-2", "true")
     cluster.finish_task("t1")
     cluster.finish_task("t2", files={"hit": b"1"})
 
-    assert "result j1 --into" in cli("wait", "j1").err
+    assert "result j1 --into DIR" in cli("wait", "j1").err
     assert "--into" not in cli("wait", "t1").err
 
 
