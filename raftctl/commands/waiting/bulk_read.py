@@ -1,6 +1,6 @@
 """Batched and concurrent task reads, which avoid one sequential round trip per task."""
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from typing import Any, TypeVar
 
 from raftctl.api.async_client import AsyncClient
@@ -12,6 +12,9 @@ from raftd.base.cancellation import task_group
 from raftd.errors import EVICTED, TaskNotFound
 
 T = TypeVar("T")
+
+MAX_BATCH_BYTES = 64 * 1024 * 1024
+"""Bounds the output that is held in memory so that it can be printed in task order."""
 
 
 async def read_tasks(client: AsyncClient, task_ids: Sequence[str], *, stale: bool = False) -> list[Task]:
@@ -52,9 +55,20 @@ async def read_each(
 
     No request is in flight during a yield, because a pager could block the caller until the request times out.
     """
-    for start in range(0, len(tasks), MAX_CONCURRENT_READS):
+    for batch in _split_batches(tasks):
         async with task_group() as group:
-            batch = tasks[start : start + MAX_CONCURRENT_READS]
             reads = [(task, group.create_task(read(task))) for task in batch]
         for task, future in reads:
             yield task, future.result()
+
+
+def _split_batches(tasks: Sequence[Task]) -> Iterator[list[Task]]:
+    batch: list[Task] = []
+    batch_bytes = 0
+    for task in tasks:
+        if len(batch) == MAX_CONCURRENT_READS or batch_bytes >= MAX_BATCH_BYTES:
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(task)
+        batch_bytes += (task.attempts[-1].stdout_bytes or 0) if task.attempts else 0
+    yield batch

@@ -21,7 +21,7 @@ from raftctl.client.reads.output_cursor import LogCursor, describe_gap, tail_win
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent, Rerun
 from raftctl.client.reads.output_text import TextDecoder, decode_chunks
 from raftctl.client.wire import reject_redacted
-from raftctl.commands.waiting.bulk_read import raise_if_missing
+from raftctl.commands.waiting.bulk_read import MAX_BATCH_BYTES, raise_if_missing
 from raftctl.commands.waiting.messages import warn_evicted
 from raftctl.commands.waiting.task_output import (
     OUTPUT_THREAD,
@@ -37,9 +37,6 @@ from raftd.spec.limits import MAX_LOG_CURSORS
 
 UNAVAILABLE_TIMEOUT_S = 3.0
 """How long to retry output whose node is unreachable."""
-
-MAX_BATCH_BYTES = 64 * 1024 * 1024
-"""Bounds the output that is held in memory so that it can be printed in task order."""
 
 UNKNOWN_LENGTH_BYTES = 1024 * 1024
 """The assumed output length of a running or lost attempt."""
