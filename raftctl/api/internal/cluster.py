@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING
 
 from raftctl.base.arguments import Duration, to_ms, to_s
 from raftctl.base.hints import prog
@@ -14,10 +15,7 @@ from raftctl.client.models import ExecutingRow, Explanation, Status, Task, TaskS
 from raftctl.client.nodes import find_leader
 from raftctl.client.reads.cluster_query import view_cluster
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, RECENT_COUNT, ClusterView
-from raftctl.client.reads.history import AttemptHistory
-from raftctl.client.reads.history_download import read_history
 from raftctl.client.reads.pending import describe_pending
-from raftctl.client.reads.raft_watch import RaftWatcher
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.sender import Sender
@@ -25,6 +23,9 @@ from raftctl.discovery.endpoints import ProbeFailure
 from raftd import errors
 from raftd.pb import admin_pb2 as admin
 from raftd.pb import scheduler_pb2 as pb
+
+if TYPE_CHECKING:
+    from raftctl.client.reads.history import AttemptHistory
 
 
 class ClusterInspector:
@@ -130,6 +131,8 @@ class ClusterInspector:
 
         It is read from a follower to offload the leader, so it may lag. To catch up, `watch` from its ``next_index``.
         """
+        from raftctl.client.reads.history_download import read_history  # lazy: most commands load this module
+
         return await read_history(self._router, self._sender.resolve_timeout(timeout))
 
     async def diagnose(self) -> errors.RaftdError:
@@ -196,6 +199,8 @@ class ClusterInspector:
         Raises:
             NodeUnreachable: no node responds.
         """
+        from raftctl.client.reads.raft_watch import RaftWatcher  # lazy: most commands load this module
+
         return RaftWatcher(self._router, to_s(response_timeout)).watch(follow=follow)
 
     async def read_log(

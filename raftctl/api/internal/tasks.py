@@ -12,11 +12,10 @@ from raftctl.client.reads.pagination import PAGE_SIZE, list_tasks
 from raftctl.client.reads.snapshots import MAX_CONCURRENT_READS
 from raftctl.client.reads.watch import Update, WatchFilter
 from raftctl.client.requeue import encode_overrides
-from raftctl.client.retry_uploads import Selection, prepare_retry
 from raftctl.client.submit.request_ids import new_request_id
 from raftd.pb import scheduler_pb2 as pb
 
-__all__ = ["MAX_CONCURRENT_READS", "PAGE_SIZE", "Retry", "Selection", "TaskOperations"]
+__all__ = ["MAX_CONCURRENT_READS", "PAGE_SIZE", "Retry", "TaskOperations"]
 
 S = TypeVar("S")
 
@@ -133,8 +132,9 @@ class TaskOperations:
         self,
         ids: Sequence[str],
         files: Mapping[str, Path],
-        selection: Selection,
         *,
+        extras: Sequence[str],
+        groups: Sequence[str],
         mem: str,
         run_timeout: str | None,
         fresh: bool,
@@ -142,10 +142,20 @@ class TaskOperations:
     ) -> list[Requeued]:
         """Upload files, which may include a project, and retry these tasks and jobs. See `AsyncClient.retry`.
 
+        Args:
+            extras, groups: those to install in a new project. If empty, the old ones stay; ``none`` clears them.
+
         Raises:
             RaftdError: a project cannot be replaced, or the tasks would run old code. Nothing was retried.
         """
+        from raftctl.client.retry_uploads import (  # lazy: every command loads this module
+            Selection,
+            prepare_retry,
+        )
+
         overrides = encode_overrides(mem, run_timeout, fresh=fresh, resume=resume)
-        if rejected := await prepare_retry(self._connection, ids, overrides, files, selection):
+        if rejected := await prepare_retry(
+            self._connection, ids, overrides, files, Selection(extras, groups)
+        ):
             return rejected
         return await self._retry({ident: new_request_id() for ident in ids}, overrides)

@@ -8,7 +8,6 @@ from typing import Annotated
 import typer
 
 from raftctl.api.async_client import AsyncClient
-from raftctl.api.internal.tasks import Selection
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import ALL, LAST, is_job
 from raftctl.cli import output
@@ -225,10 +224,16 @@ async def retry(
     files = resolve_inputs(paths or ()) | ({PROJECT: Path(project)} if project else {})
     samples = await sample_retry_targets(client, targets, has_files=bool(files))
     if files:
-        selection = Selection(project_extras or (), project_groups or ())
         async with show_transfers(options):
             replies = await client._internal.tasks.retry_with_uploads(
-                targets, files, selection, mem=mem, run_timeout=run_timeout, fresh=fresh, resume=resume
+                targets,
+                files,
+                extras=project_extras or (),
+                groups=project_groups or (),
+                mem=mem,
+                run_timeout=run_timeout,
+                fresh=fresh,
+                resume=resume,
             )
     else:
         replies = await client.retry(
