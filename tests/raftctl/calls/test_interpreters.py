@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from raftctl import RaftExecutor
+from raftctl.calls.executor.state import ExecutorState
 from raftctl.calls.interpreters import MAX_UNANSWERED_POLLS
 from raftctl.client.routing import timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -24,7 +25,7 @@ def run_one_call(cluster: ThreadedCluster, node: str, **options: Any) -> None:
 
 
 def count_warnings(caplog: pytest.LogCaptureFixture) -> int:
-    return sum(record.name == RaftExecutor.__module__ for record in caplog.records)
+    return sum(record.name == ExecutorState.__module__ for record in caplog.records)
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from raftd.base.blob_files import HEADROOM_BYTES
+from raftd.base.disk_space import DiskReport
 from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.disk import DiskBlobs
@@ -317,5 +318,6 @@ class FakeSmallBlobs(BlobWriter, BlobFetcher):
 
     def as_cluster_blobs(self) -> ClusterBlobs:
         """Return a ``ClusterBlobs`` that has only a writer, a fetcher and a disk of unknown size."""
-        local = SimpleNamespace(disk=SimpleNamespace(probed_free_bytes=0, probed_total_bytes=0))
+        disk = SimpleNamespace(probed_free_bytes=0, probed_total_bytes=0, report=lambda: DiskReport(0, 0, 0))
+        local = SimpleNamespace(disk=disk)
         return cast("ClusterBlobs", SimpleNamespace(writer=self, fetcher=self, local=local))

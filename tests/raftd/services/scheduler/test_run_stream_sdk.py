@@ -18,8 +18,8 @@ from raftctl.api.async_client import AsyncClient
 from raftctl.calls.call import Call
 from raftctl.calls.futures import Future
 from raftctl.calls.serialization.parts import NO_CALL
-from raftctl.client.stream import core as stream_core
 from raftctl.client.submission import Submission
+from raftctl.client.submit import queue
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors import NodeUnreachable, Overloaded
 from raftd.pb import scheduler_pb2 as pb
@@ -43,7 +43,7 @@ async def test_sdk_retries_while_leader_is_overloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
-    monkeypatch.setattr(stream_core, "OVERLOAD_BACKOFF_S", 0.1)
+    monkeypatch.setattr(queue, "OVERLOAD_BACKOFF_S", 0.1)
     async with grpc_cluster(tmp_path, size=1) as cluster:
         _, executor = await attach_executor(cluster)
         async with AsyncClient(make_endpoints(cluster)) as client:
