@@ -19,6 +19,10 @@ PAST_TIMEOUT_MS = 20_000
 """Longer than the run timeout of 5 s, and than the 10 s after it at which a 1.2.0 leader marked the attempt."""
 OUTPUTS = "--out model.bin --out metrics.txt"
 SCRIPT = "cp ~/model.bin .; echo 0.9 > metrics.txt"
+IMPATIENT_RAFTD = (
+    "python -c 'from raftd.app.cli import main; from raftd.blobs.cluster import DEFAULT_TIMEOUTS; "
+    'object.__setattr__(DEFAULT_TIMEOUTS, "give_up_s", 6); main()\''
+)
 
 
 @pytest.fixture
@@ -35,10 +39,10 @@ def host(tmp_path: Path) -> Iterator[Host]:
         yield user
 
 
-def start_worker(host: Host, name: str, data_dir: str = "") -> None:
+def start_worker(host: Host, name: str, data_dir: str = "", raftd: str = "raftd") -> None:
     address = f"127.0.0.1:{7600 + 10 * int(name[1:])}"
     options = f"--name {name} --data-dir {data_dir or name} --slots 1 --listen {address}"
-    host.start(f"echo $$ > {name}.pid; exec raftd run --join-file worker.join {options}")
+    host.start(f"echo $$ > {name}.pid; exec {raftd} run --join-file worker.join {options}")
     wait_until(
         lambda: name in {row["node"] for row in query(host, "status")["free_nodes"]}, TIMEOUT_S, "the worker"
     )
@@ -90,6 +94,18 @@ def test_full_members_are_named_and_the_task_succeeds_later(blocked: Host) -> No
     check_success(blocked)
     assert attempts(blocked) == [("w1", "succeeded")]
     assert not blocked.run("ls w1/kept")
+
+
+def test_undeclared_files_that_never_fit_are_kept_with_a_hint(host: Host) -> None:
+    start_worker(host, "w1", raftd=IMPATIENT_RAFTD)
+    host.run(f"fallocate -l 380M disk/filler && raftctl run -d --cwd private --retries 1 '{SCRIPT}'")
+    host.run("raftctl wait t1", code=ExitCode.TASK_FAILED, timeout_s=TIMEOUT_S)
+    assert attempts(host) == [("w1", "failed")]
+    reason = query(host, "task info t1")["reason"]
+    assert all(text in reason for text in ("n1", "$TMPDIR", "--no-keep"))
+    check_kept(host)
+
+    host.run(f"raftctl run --no-keep --cwd private '{SCRIPT}'", timeout_s=TIMEOUT_S)
 
 
 def test_stdout_waits_for_full_members(host: Host) -> None:
