@@ -26,6 +26,7 @@ INTERNAL = re.compile(r"""(?x)
       raftctl\.dashboard\..*                                                  # the page comes with its server
     | raftctl\.commands\.(status\.(controller|keyboard)|task\.bulk):.*         # key bindings and messages
     | raftctl\.commands\..*:(ignore_unknown_options|\{\})
+    | raftctl\ path\ restored                                                 # a marker that lives for one attempt
     | raftctl\ text\ [a-z_]+                                                  # words that the dashboard compares
     | \w+\ path\ (\.?pip/pip\.conf|(uv/)?uv\.toml|pipx_metadata\.json|loadavg)  # other programs' files
     | \S+\ pickled\ as\ raftctl\..*                                           # calls pickle these by public name
