@@ -33,6 +33,8 @@ class Setup(Struct, frozen=True):
         snapshot: the program's variables; None with "spawn", and in calls from 1.x.
         patch_key: decrypts the ``Patch`` in a task's ``GLOBALS_VARIABLE``.
         is_strict: whether calls fail if a module's variable differs from the submitter's, instead of warning.
+        parent_objects: for nested calls, the modules' variables that their parent has changed. Each pickle holds the
+            module and the value.
     """
 
     source: bytes = b""
@@ -43,6 +45,7 @@ class Setup(Struct, frozen=True):
     snapshot: Snapshot | None = None
     patch_key: str = ""
     is_strict: bool = False
+    parent_objects: dict[tuple[str, str], bytes] = {}
 
 
 class Forwarding(Struct, frozen=True):

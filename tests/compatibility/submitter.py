@@ -36,6 +36,7 @@ MISSING = object()
 
 UNSAMPLED_RECONSTRUCTORS = (
     reconstructors.find_sentinel,
+    reconstructors.keep_generator,
     reconstructors.load_jax_array,
     variable_pickles.NotSent,
     main_program.set_max_tasks_per_child,

@@ -26,7 +26,7 @@ from tests.compatibility.releases import LATEST, RELEASES, Release, release_fixt
 
 release = release_fixture(write_samples, level=pytest.mark.ci)
 
-ADDED_NAMES = {"raftd.tasks.main_program:NotSent", "raftd.tasks.main_program:find_sentinel"}
+ADDED_NAMES = {f"raftd.tasks.main_program:{name}" for name in ("NotSent", "find_sentinel", "keep_generator")}
 """The pickled names that the latest release lacks. Its nodes cannot load them, so only a new edition may send them."""
 
 

@@ -52,6 +52,14 @@ def _with_setup(main: MainProgram, setup: InterpreterSetup) -> MainProgram:
     return replace(main, setup=fields, checksums=checksums, definitions={}, stamps={}, module_objects={})
 
 
+def _dump_parent_objects(main: MainProgram) -> dict[tuple[str, str], bytes]:
+    if main.setup.snapshot is None:
+        return {}
+    from raftctl.calls.serialization.nested import dump_changed_objects  # lazy: it imports cloudpickle
+
+    return dump_changed_objects()
+
+
 def _with_blobs(packed: PackedEnv, spec: RuntimeEnv, setup: InterpreterSetup | None) -> PackedEnv:
     """Add the blobs that the setup depends on. A parent task has uploaded its own."""
     if spec.main is not None:
@@ -214,12 +222,24 @@ class CallEnvPacker(RuntimeEnvPacker):
         limits = process_limits() if self._state_dir is not None else None
         version, main = MODULE_TRACKER.version, MAIN_TRACKER.refresh()
         self._decimal_context = self._select_decimal_context(main, setup)
-        cache_key = (version, main, setup and setup.program, cwd, variables, limits, self._decimal_context)
+        objects = {} if setup else _dump_parent_objects(main)
+        cache_key = (
+            version,
+            main,
+            setup.program if setup else objects,
+            cwd,
+            variables,
+            limits,
+            self._decimal_context,
+        )
         if cache_key != self._cache_key:
             spec = self.capture()
             forwarding = main.forwarding if options.forward_output else None
             spec.main = replace(main, forwarding=forwarding, decimal_context=self._decimal_context)
-            spec.main = _with_setup(spec.main, setup) if setup else spec.main
+            if setup:
+                spec.main = _with_setup(spec.main, setup)
+            else:
+                spec.main.setup = replace(main.setup, parent_objects=objects)
             if limits is not None:
                 spec.umask, spec.limits = limits
             modules = b""

@@ -11,17 +11,18 @@ from typing import Any
 
 from msgspec import msgpack
 
-from raftctl.calls.capture import main_file, probes
+from raftctl.calls.capture import main_file
 from raftctl.calls.capture.main_module import MAIN_TRACKER
 from raftctl.calls.capture.module_variables import ModuleVariables
 from raftctl.calls.capture.modules import MODULE_TRACKER
-from raftctl.calls.capture.probes import Names
 from raftctl.calls.capture.reach import Reach
 from raftctl.calls.capture.variables import Change, Variables
+from raftctl.calls.serialization import probes
 from raftctl.calls.serialization.pickling import References
+from raftctl.calls.serialization.probes import Names
 from raftd.calls.pickling import pickles
 from raftd.calls.pickling.generators import is_generator
-from raftd.calls.pickling.module_index import iter_own_variables, read_variable
+from raftd.calls.pickling.module_index import SCALAR_TYPES, iter_own_variables, read_variable
 from raftd.calls.pickling.variable_pickles import has_identity
 from raftd.calls.reporting.call_warnings import issue_once
 from raftd.calls.state import unsent_state
@@ -67,7 +68,13 @@ class SnapshotTracker:
         main = vars(sys.modules["__main__"])
         modules = ModuleVariables({} if entered()[1] is None else PROCESS.restore_module_variables())
         modules.add_source(main_file.read_source())
-        self.variables = Variables(modules, _ipython_names(main), late_names, has_initializer=has_initializer)
+        self.variables = Variables(
+            modules,
+            _ipython_names(main),
+            late_names,
+            has_initializer=has_initializer,
+            may_be_used=self._may_be_used,
+        )
         self.snapshot, self.blobs = Snapshot(epoch=-1), dict[str, bytes]()
         self.patch, self.patch_key = "", cipher.new_key()
         self.checksums: dict[str, dict[str, int]] = {}
@@ -113,8 +120,21 @@ class SnapshotTracker:
             names, self._reach.names, checks_imports=checks_imports, rescans=rescans
         )
         self._moment = moment
+        if change and not all(type(read_variable(place)) in SCALAR_TYPES for place in change.causes):
+            self._reach.invalidate()  # a new value may hold other functions
+            self._reach.add(references, MODULE_TRACKER.checked_modules)
         self._has_stale_checksums |= rescans or has_new_names or change is not None
         return change
+
+    def _may_be_used(self, place: Place) -> bool:
+        """Return False if the calls of a script's pool cannot reach a module's variable, such as a progress counter.
+
+        `Reach` misses the modules that only calls import. A pool can afford that, since a forked one sees no change.
+        """
+        is_covered = (
+            not self._is_shared and main_file.is_script() and place[0] in MODULE_TRACKER.checked_modules
+        )
+        return not is_covered or place[1] in self._reach.names
 
     def publish(self) -> None:
         """Update the attributes."""

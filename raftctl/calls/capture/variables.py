@@ -8,14 +8,14 @@ new *epoch*, since they may have derived anything from it.
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from raftctl.calls.capture import probes
 from raftctl.calls.capture.module_variables import ModuleVariables
-from raftctl.calls.capture.probes import Names, Probe
 from raftctl.calls.capture.records import Pickled, RecordWriter
+from raftctl.calls.serialization import probes
+from raftctl.calls.serialization.probes import Names, Probe
 from raftd.calls.pickling import pickles
 from raftd.calls.pickling.generators import is_generator
 from raftd.calls.pickling.module_index import UNBOUND, read_variable
@@ -73,6 +73,7 @@ class Variables:
         hidden: IPython's variables.
         late_names: those that the main file's guard binds; None if the interpreters do not import that file.
         has_initializer: whether starting over needs new processes in any case.
+        may_be_used: returns whether calls may have used a module's variable. Any other is updated in place.
 
     Attributes:
         epoch: see ``Snapshot.epoch``.
@@ -86,8 +87,10 @@ class Variables:
         late_names: Collection[str] | None,
         *,
         has_initializer: bool,
+        may_be_used: Callable[[Place], bool],
     ) -> None:
         self.modules = modules
+        self._may_be_used = may_be_used
         self.epoch = self.version = 0
         self._hidden, self._late_names, self._has_initializer = hidden, late_names, has_initializer
         self._provided: frozenset[str] = frozenset()
@@ -275,7 +278,8 @@ class Variables:
         added, dropped = self.modules.scan(variables), set[Place]()
         self.version += bool(added)
         # Earlier calls may have used such a variable through its module, with the value that the import gave it.
-        if causes := [place for place in added if place[0] in self._known_modules and _is_own(place[0])]:
+        known = (place for place in added if place[0] in self._known_modules and _is_own(place[0]))
+        if causes := list(filter(self._may_be_used, known)):
             dropped = self._start_over(causes, change)
         if self._late_names is not None and not self._provided:
             self._provided = frozenset({"__name__", *variables}.difference(self._late_names))
@@ -284,7 +288,7 @@ class Variables:
     def _apply(self, changed: set[Place], change: Change) -> list[Place]:
         """Discard changed variables and those that link to them, and start over if necessary. Return all discarded."""
         dropped = self._add_dependents(changed & self._captured.keys())
-        in_modules = {place for place in dropped if place[0] != "__main__"}
+        in_modules = {place for place in dropped if place[0] != "__main__" and self._may_be_used(place)}
         if causes := in_modules or dropped & self._named:
             dropped |= self._start_over(
                 sorted(causes, key=lambda place: (place not in changed, place)), change

@@ -18,6 +18,7 @@ from types import BuiltinFunctionType, FunctionType
 from typing import Any, TypeAlias
 
 from raftd.calls.pickling.pickle_parts import known_part
+from raftd.environment.submitted_code import entered
 from raftd.errors import DeserializationError
 
 MAX_NAME_CHARS = 100
@@ -139,22 +140,31 @@ def dump_value(value: object, references: References | None) -> list[bytes]:
         references: receives what the pickle refers to by name. If None, the main file's definitions and the globals
             that they use are pickled by value.
     """
-    from raftd.calls.pickling import pickles  # lazy: it loads cloudpickle
-
     writer = _PieceWriter()
     try:
-        (pickles.Pickler(writer) if references is None else pickles.CallPickler(writer, references)).dump(
-            value
-        )
+        _create_pickler(writer, references).dump(value)
     except RuntimeError as error:
-        if not pickles.is_sharing_error(error):
-            raise
+        from raftd.calls.pickling.pickles import is_sharing_error  # lazy: it loads cloudpickle
         from raftd.calls.reporting.shared_objects import HINT
 
+        if not is_sharing_error(error):
+            raise
         raise RuntimeError(
             f"a multiprocessing {str(error).split()[0]} cannot be sent to the cluster; try: {HINT}"
         ) from None
     return writer.pieces
+
+
+def _create_pickler(writer: _PieceWriter, references: References | None) -> pickle.Pickler:
+    from raftd.calls.pickling import pickles  # lazy: it loads cloudpickle
+
+    if references is not None:
+        return pickles.CallPickler(writer, references)
+    if (parent := entered()[1]) is None or parent.setup.snapshot is None:
+        return pickles.Pickler(writer)
+    from raftctl.calls.serialization.nested import NestedCallPickler  # lazy: as above
+
+    return NestedCallPickler(writer)
 
 
 def are_atomic(args: tuple[Any, ...]) -> bool:

@@ -19,6 +19,9 @@ MEMBERS = "_attributes_of_members"
 IS_GLOBAL = "is_global"
 """Marks the state of a class that its sender's ``__main__`` has under its own name."""
 
+MAX_KEPT_GENERATORS = 128
+"""A process remembers this many of the generators that nested calls bring."""
+
 is_original: WeakKeyDictionary[type, bool] = WeakKeyDictionary()
 """For each class that was pickled or unpickled by value, whether this process owns it."""
 
@@ -55,6 +58,17 @@ def find_sentinel(name: str, cls: type) -> object:
         if type(value) is cls and object.__getstate__(value) is None:
             return value
     return object.__new__(cls)
+
+
+@pickled
+def keep_generator(token: bytes, generator: object) -> object:
+    """Return the first copy of a parent's random generator. Each further one would repeat the same numbers."""
+    return _get_generator_cell(token).setdefault(token, generator)
+
+
+@lru_cache(maxsize=MAX_KEPT_GENERATORS)
+def _get_generator_cell(_token: bytes) -> dict[bytes, object]:
+    return {}
 
 
 @pickled

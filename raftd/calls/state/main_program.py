@@ -30,6 +30,7 @@ from raftd.calls.reporting import call_warnings, ignored_files, missing_files, m
 from raftd.calls.state import library_settings, main_import, unsent_state
 from raftd.calls.state.env_changes import EnvChanges
 from raftd.calls.state.imported_objects import ImportedObjects
+from raftd.calls.state.parent_objects import ParentObjects
 from raftd.calls.state.pending_updates import PendingUpdates
 from raftd.calls.state.restorer import Restorer
 from raftd.calls.state.stored_calls import StoredCalls
@@ -64,8 +65,9 @@ class CallProcess:
         objects = ImportedObjects()
         # Other variables may hold the updated objects.
         self._pending = PendingUpdates(self._is_unpickling.get, self.modules.accept_current)
-        self._restorer = Restorer(self.main, objects, self._pending)
+        self.restorer = Restorer(self.main, objects, self._pending)
         self.stored = StoredCalls(self.main, objects, self._pending, self.load)
+        self._parent_objects = ParentObjects(self.load)
         self._patch = ""  # the current task's
         self._restored: tuple[Snapshot | None, str] = None, ""  # the last snapshot and its patch
         self._restore_count = 0
@@ -87,7 +89,7 @@ class CallProcess:
         """
         if program is not (previous := _get_program()):
             if previous is _NO_PROGRAM:
-                atexit.register(self._restorer.release)
+                atexit.register(self.restorer.release)
             _apply_settings(program, previous, directory)
             self._install_main(program, previous, directory)
             self.modules.expect(program.checksums)
@@ -134,7 +136,9 @@ class CallProcess:
             raise broken from error
         if SETUP.is_broken:
             raise self._module_error("has not run")
+        self._parent_objects.revert(kept=setup.parent_objects)
         self._restore_variables(setup)
+        self._parent_objects.apply(setup.parent_objects)
         if SETUP.cwd:
             os.chdir(SETUP.cwd)
 
@@ -179,7 +183,7 @@ class CallProcess:
         self._restored = None, ""
         self._restore_count += 1
         with self._unpickling():
-            self._restorer.apply(snapshot, has_initializer=bool(setup.initializer))
+            self.restorer.apply(snapshot, has_initializer=bool(setup.initializer))
         self._restored = setup.snapshot, self._patch
 
     # --- unpickling ---------------------------------------------------------------------------------------------------
@@ -228,7 +232,7 @@ class CallProcess:
         """Load a variable of ``__main__`` on first access."""
         try:
             with self._unpickling():
-                self._restorer.require(name)
+                self.restorer.require(name)
                 self.stored.load_definition(name)
         except AttributeError as error:  # it would mean that there is no such variable
             raise pickle.UnpicklingError(f"cannot load the variable {name}: {error}") from error
@@ -243,7 +247,7 @@ class CallProcess:
         Returns:
             Their places, and whether each is updated in place.
         """
-        variables = self._restorer.list_module_variables()
+        variables = self.restorer.list_module_variables()
         for module, objects in _get_program().module_objects.items():
             variables |= {(module, name): True for name in objects}
         with self._unpickling():

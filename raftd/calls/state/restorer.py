@@ -112,6 +112,13 @@ class Restorer:
         assigned = {place: False for place in self._by_variable if place[0] != "__main__"}
         return assigned | dict.fromkeys(self.snapshot.imported, True)
 
+    def has_changed(self, variable: Place) -> bool:
+        """Return whether a variable that has been restored differs from its record."""
+        return any(
+            self._compare(record, read_variable(variable), list(map(self._follow, record.links))) is None
+            for record in self._by_variable.get(variable, ())
+        )
+
     def release(self) -> None:
         """Drop the references to the main file's values, so that Python can finalize them with their module."""
         self._loaded.clear()

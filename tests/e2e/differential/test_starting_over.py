@@ -152,7 +152,7 @@ PROGRAMS = {
         assert len(set(client.gather(client.map(project.apply, (os.getpid for stats["rows"] in range(6)))))) == 1
         assert not messages
         """,
-    "sweep that also changes an imported counter warns of the rewound generator": """
+    "counter that no call uses neither repeats numbers nor the initializer": """
         from noise import draw
         from project import stats
         def scaled(): return scale, draw()
@@ -161,8 +161,25 @@ PROGRAMS = {
             numbers = [pool.submit(scaled).result()[1]]
             for scale in 2, 3, 4:
                 stats["done"] += 1
+                project.progress = globals()[f"name{scale}"] = scale
                 numbers.append(pool.submit(scaled).result()[1])
-        assert len(messages) == 1 and "noise.rng" in messages[0]
+        with Pool(initializer=draw) as pool:
+            pids = {pool.submit(os.getpid).result()}
+            stats["done"] = new_name = 0
+            pids.add(pool.submit(os.getpid).result())
+        assert len(set(numbers)) == 4 and len(pids) == 1 and not messages
+        """,
+    "object arrives that calls reach only after a change": """
+        from project import CFG
+        function = int
+        def run(): return function()
+        with Pool() as pool:
+            assert pool.submit(run).result() == 0
+            CFG["a"], function = 2, lambda: vars(sys).setdefault("cached", project.read())
+            new_name = 1
+            assert pool.submit(run).result() == 2
+            CFG["a"] = another_name = 3
+            assert pool.submit(run).result() == 3
         """,
     "assigned variable of a module arrives": """
         def read(): return project.RATE
@@ -287,6 +304,31 @@ PROGRAMS = {
                 return [nested.call(child).result() for CFG["a"] in range(10)]
         assert call(parent) == [dict(a=a, b=3) for a in range(10)]
         assert not messages
+        """,
+    "modules see the parent's changes in its nested calls": """
+        from project import CFG
+        def child(): return project.read(), CFG is project.CFG
+        def parent():
+            with raftctl.Client() as nested:
+                return [nested.call(child).result() for CFG["a"] in (5, 6, 1, 7)]
+        assert call(parent) == [(a, True) for a in (5, 6, 1, 7)]
+        """,
+    "process gets its own state back after a nested call": """
+        from project import CFG
+        def child(): return project.read(), os.getpid()
+        def parent():
+            with raftctl.Client() as nested:
+                return [nested.call(child).result() for CFG["a"] in (1, 5, 1)]
+        values, pids = zip(*call(parent))
+        assert values == (1, 5, 1) and len(set(pids)) == 1
+        """,
+    "nested calls continue their generators": """
+        from noise import draw, rng
+        own = random.Random(1)
+        def child(): return own.random(), rng.random(), draw()
+        def parent():
+            with raftctl.Client() as nested: return [nested.call(child).result() for _ in range(3)]
+        assert len({number for numbers in call(parent) for number in numbers}) == 9
         """,
     "marker with a method is one object in globals and defaults": """
         class Marker:

@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from raftctl.calls.capture.probes import probe_small
 from raftctl.calls.serialization.pickling import dump_call
+from raftctl.calls.serialization.probes import probe_small
 from raftd.calls.pickling.pickles import dump_result
 from raftd.calls.wrappers import memmaps
 from raftd.errors import InvalidArguments
