@@ -40,6 +40,9 @@ _CLAUSES: Mapping[str, list[str]] = {
         ", and another one on {other_nodes}",
     ],
     ReasonCode.INVALID_SCHEDULE: ["the leader cannot read this schedule"],
+    ReasonCode.UNCOLLECTED_LIMIT: [
+        "its owner has too much uncollected work; schedule {schedule} runs again once some is collected or purged"
+    ],
     ReasonCode.INVALID_RESULT: ["its result or an output file is invalid"],
     ReasonCode.RESULT_TOO_LARGE: ["its result has {size_bytes} bytes (limit: {limit_bytes})"],
     ReasonCode.TOO_MANY_OUTPUTS: ["it returned {count} files (limit: {limit})"],

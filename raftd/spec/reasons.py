@@ -98,6 +98,7 @@ class ReasonCode(StrEnum):
     NO_DISK_SPACE = auto()
     WORKER_TIME_LIMIT = auto()
     INPUT_NAMES_COLLIDE = auto()
+    UNCOLLECTED_LIMIT = auto()
 
 
 PROCESS_CRASH_CODES = (ReasonCode.PROCESS_DIED, ReasonCode.OUT_OF_MEMORY)

@@ -159,8 +159,6 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
         _update(ctx, task, sched, TaskChange.SKIPPED, f"skipped {when}: the schedule is paused")
     elif command.wall_ms in prev.used_wall_times_ms:
         _update(ctx, task, sched, TaskChange.SKIPPED, f"skipped {when}: already ran before the reset")
-    elif rejection := validate_budget(ctx.state, (task.spec,)):
-        _update(ctx, task, sched, TaskChange.SKIPPED, f"skipped {when}: {rejection.message}")
     else:
         msg = f"for {when}"
         if command.missed_count:
@@ -170,7 +168,10 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
         sched = replace(sched, run_wall_ms=command.wall_ms, last_run_manual=False)
         # Use a separate request id, or evicting the run would also evict the schedule's request record.
         request_id = f"{task.request_id}@{when}"
-        _add_run(ctx, task, sched, request_id, command.wall_ms, msg)
+        run_id = _add_run(ctx, task, sched, request_id, command.wall_ms, msg)
+        if validate_budget(ctx.state, (task.spec,)):  # nobody would notice a skipped run
+            reason = Reason.of(ReasonCode.UNCOLLECTED_LIMIT, schedule=f"t{task.id}")
+            finish_pending(ctx, ctx.state.tasks[run_id], TaskState.FAILED, reason)
     return Affected(1, TaskState.SCHEDULED)
 
 

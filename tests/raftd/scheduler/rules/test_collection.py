@@ -10,6 +10,7 @@ from raftd.scheduler.state.model import AttemptOutcome, Schedule, TaskSpec, Task
 from raftd.scheduler.state.replies import Affected, Rejection
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.editions import Edition
+from raftd.spec.reasons import ReasonCode, code_of
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from raftd.spec.task_variables import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
@@ -216,7 +217,7 @@ def test_exhausted_budget_allows_only_retries_of_uncollected_work() -> None:
 
 
 @pytest.mark.parametrize(("outputs", "runs"), [((), True), (("model",), False)])
-def test_exhausted_budget_skips_only_the_runs_that_declare_files(
+def test_exhausted_budget_fails_only_the_runs_that_declare_files(
     outputs: tuple[str, ...], runs: bool
 ) -> None:
     world = make_world(max_uncollected_tasks=1)
@@ -224,6 +225,11 @@ def test_exhausted_budget_skips_only_the_runs_that_declare_files(
     finish(world, DETACHED)
     world.propose(fire)
     assert world.state.pending_count == runs
+    schedule = world.task(fire.task_id).schedule
+    assert schedule is not None
+    assert schedule.last_run is not None
+    assert schedule.last_run_state is (None if runs else TaskState.FAILED)
+    assert code_of(world.task(schedule.last_run).reason) == ("" if runs else ReasonCode.UNCOLLECTED_LIMIT)
 
 
 @pytest.mark.parametrize(("outputs", "stays"), [((), False), (("model",), True)])
