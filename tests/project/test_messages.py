@@ -48,6 +48,7 @@ FOREIGN_MESSAGES = {
     "raftctl/base/failures.py": "strerror, as quoted by a node that failed to start",
     "raftctl/calls/serialization/pickling.py": "multiprocessing",
     "raftd/calls/execution.py": "pickle",
+    "raftd/calls/pickling/pickles.py": "multiprocessing",
     "raftd/calls/reporting/missing_files.py": "NumPy",
     "raftd/render/tile.py": "Mitsuba",
 }

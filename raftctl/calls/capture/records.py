@@ -29,6 +29,10 @@ MAX_INLINE_BYTES = 128 * 1024
 _SECRET = os.urandom(32)
 """Makes the keys unpredictable. Within one program, equal pickles get equal keys, and so share a blob."""
 
+_SHARING_ERROR = (
+    "{} is or holds a multiprocessing lock, queue, value, array or manager, which calls cannot share\ntry: {}"
+)
+
 
 class Pickled(NamedTuple):
     """A record, and the contents of its blob, if any."""
@@ -78,9 +82,12 @@ class RecordWriter:
             try:
                 pickler.dump(value)
             except (Exception, SystemExit) as error:  # custom pickling code can raise anything
-                message = _describe_failure(place, value, error)
-                if shared_objects.HINT in message:
+                name = "the global variable " + ".".join(map(str, place)).removeprefix("__main__.")
+                if pickles.is_sharing_error(error) or shared_objects.holds_any(value):
+                    # The usual advice would silently give each process its own.
+                    message = _SHARING_ERROR.format(name, shared_objects.HINT)
                     break
+                message = not_sent_message(f"{name} cannot be pickled: {error}")
                 if is_opaque(value):
                     kind = describe_kind(value)
                     break
@@ -129,12 +136,3 @@ def _package(
     blob = cipher.encrypt_blob(pieces, key)
     digest = digest_of(blob)
     return Pickled(Record(number, place, EncryptedBlob(digest, key), links, uses), {digest: blob})
-
-
-def _describe_failure(place: Place, value: object, error: BaseException) -> str:
-    name = "the global variable " + ".".join(map(str, place)).removeprefix("__main__.")
-    if pickles.is_sharing_error(error) or shared_objects.holds_any(value):
-        # The usual advice would silently give each process its own.
-        problem = f"{name} is or holds a multiprocessing lock, queue, value, array or manager"
-        return f"{problem}, which calls cannot share\ntry: {shared_objects.HINT}"
-    return not_sent_message(f"{name} cannot be pickled: {error}")

@@ -31,7 +31,7 @@ CODE_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 COMMAND_LINE = re.compile(
     r"^(?:\$ |\w+=\$\()?"  # a prompt, or `name=$(`
     r"(raftctl (?!-)(?:'[^'\n]*'|[^'\n])*?)\)?"
-    r"(?: +#.*| {2,}.*| \| .*|; .*)?$",  # a comment, a description or another command
+    r"(?: +#.*| {2,}.*| \|\|? .*|; .*)?$",  # a comment, a description or another command
     re.MULTILINE,
 )
 

@@ -23,9 +23,9 @@ NOT_COMMANDS = {"and", "has", "looks", "reads", "uses", "VERSION", "__complete",
 """Words that follow ``raftctl`` in prose or completion scripts and are not commands."""
 
 DYNAMIC_MODULES = {
+    "raftctl/api/internal/cluster.py",
     "raftctl/commands/node/members.py",
     "raftctl/commands/status/interaction.py",
-    "raftctl/commands/waiting/messages.py",
     "raftctl/discovery/locks.py",
     "raftctl/views/bindings.py",
 }
@@ -61,7 +61,7 @@ def extract_commands(text: str) -> Iterator[list[str]]:
             argument = match[1]
             position = match.end()
             # In `--project .,` the dot is an argument.
-            argv.append(argument.rstrip(TERMINATORS) or argument[:-1])
+            argv.append(argument.rstrip(TERMINATORS) or argument[0])
             if argument[-1] in TERMINATORS:
                 break
         yield shlex.split(" ".join(argv))
