@@ -338,7 +338,7 @@ def test_details_show_a_running_tasks_checkpoint(cluster: ProcessCluster, page: 
     task_id = cluster.submit("shell", "--cwd", "private", "--", "sh", "-c", program)
     page.run(f"location.hash = '{task_id}'")
     terms = "[...document.querySelectorAll('dt')].find(term => term.textContent === 'Checkpoint')"
-    page.wait(f"{terms}?.nextSibling.textContent.includes('KiB')", TIMEOUT_S)
+    page.wait(f"/[0-9] (B|KiB)/.test({terms}?.nextSibling.textContent)", TIMEOUT_S)
     cluster.run("cancel", task_id)
     page.run("location.hash = ''")
     row = f"#task-rows [data-key='{task_id.removeprefix('t')}']"
