@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import ast
+import dis
 import logging
 import os
 import sys
 import threading
 import warnings
+from collections import Counter
 from functools import cache
 from pathlib import Path
 from traceback import walk_stack
@@ -81,12 +83,30 @@ def select_import(method: str) -> MainImport:
 
 
 def list_late_names(source: bytes) -> set[str]:
-    """Return the names that the main file binds under a guard, and that its import may therefore lack."""
+    """Return the main file's variables that its import may lack, or may give another definition."""
+    from raftd.calls.pickling.pickles import is_resolvable  # lazy: it imports cloudpickle
+
     nodes = [node for guard in _list_guards(source) for node in ast.walk(guard)]
     definitions = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef
-    return {node.name for node in nodes if isinstance(node, definitions)} | {
+    late = {node.name for node in nodes if isinstance(node, definitions)} | {
         node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
     }
+    stores = _count_stores(source)
+    for name, value in vars(sys.modules["__main__"]).copy().items():
+        if is_resolvable(value):
+            is_bound = stores["STORE_NAME", name] or stores["STORE_GLOBAL", name]
+            # The import may take another branch, or ``global`` may have replaced the function. A class must be the
+            # import's if at all possible, since its subclasses inherit from that.
+            if not (is_bound if isinstance(value, type) else stores["STORE_NAME", name] == 1):
+                late.add(name)
+    return late
+
+
+@cache
+def _count_stores(source: bytes) -> Counter[tuple[str, str]]:
+    """Count the top level's assignments by opcode and name. A name that any function declares uses STORE_GLOBAL."""
+    instructions = dis.get_instructions(code) if (code := _compile(source)) else ()
+    return Counter((item.opname, item.argval) for item in instructions if item.opname.startswith("STORE_"))
 
 
 def is_script() -> bool:

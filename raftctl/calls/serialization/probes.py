@@ -54,7 +54,7 @@ def probe_small(place: Place, value: object, *, skips_libraries: bool = False) -
     """Return None if a value is large or cannot be pickled, or if its copy would run a finalizer.
 
     Args:
-        skips_libraries: also return None if it holds an object of a library that may be slow to pickle.
+        skips_libraries: also return None if it holds shared memory, or a library's object that may be slow to pickle.
     """
     if value is UNBOUND or (type(value) is ModuleType and sys.modules.get(value.__name__) is value):
         return Probe(id(value))
@@ -138,7 +138,9 @@ class _ProbePickler(VariablePickler):
         return super().reduce_function_by_value(function)
 
     def warn_if_shared(self, array: Any) -> None:
-        """Do not warn: nothing is sent."""
+        """Do not warn, since nothing is sent. Sending the array would, so it travels only if a call names it."""
+        if self._skips_libraries and pickles.shared_memory_warning(array):
+            raise _NotSmallError
 
     def _add_annotations(self, definition: object) -> None:
         names = type_hints.iter_annotation_names(definition)

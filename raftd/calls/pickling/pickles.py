@@ -297,7 +297,7 @@ class Pickler(cloudpickle.ExtensiblePickler):
 
     def warn_if_shared(self, array: Any) -> None:
         """Warn when copying an array or tensor that a forked process pool would share."""
-        if warning := _shared_memory_warning(array):
+        if warning := shared_memory_warning(array):
             warnings.warn(warning, RuntimeWarning, stacklevel=1)
 
     def reduce_function_by_value(self, function: FunctionType) -> tuple[Any, ...]:
@@ -342,7 +342,7 @@ _ARRAY_WARNING = (
 )
 
 
-def _shared_memory_warning(value: Any) -> str:
+def shared_memory_warning(value: Any) -> str:
     """Return the warning for copying a tensor or writable array that is backed by shared memory; otherwise empty."""
     if is_instance(value, "torch", "Tensor"):
         with suppress(RuntimeError, ValueError):  # sparse and uninitialized tensors have no storage
@@ -353,7 +353,7 @@ def _shared_memory_warning(value: Any) -> str:
         owner = value.base.obj if isinstance(value.base, memoryview) else value.base
         # SharedMemory is an mmap, and multiprocessing.Array keeps its memory in `_wrapper`.
         is_shared = is_instance(owner, "mmap", "mmap") or hasattr(owner, "_wrapper")
-        return _ARRAY_WARNING if is_shared else _shared_memory_warning(owner)
+        return _ARRAY_WARNING if is_shared else shared_memory_warning(owner)
     return ""
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import update_wrapper
 from importlib import import_module
 from traceback import walk_stack
@@ -13,6 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from raftd.environment.runtime_env import Setup
+from raftd.environment.submitted_code import entered
 
 HINT = (
     "each process imports your main file, except for the code under its guard\n"
@@ -27,24 +29,87 @@ _DESTRUCTIVE_FUNCTIONS = {
     "shutil": ("rmtree",),
 }
 
+_IMPORTER = "importlib._bootstrap"
+
 # Every process imports modules anyway, and the other two touch only files that they have created.
-_TRUSTED_MODULES = frozenset(("importlib._bootstrap", "multiprocessing.heap", "tempfile"))
+_TRUSTED_MODULES = frozenset((_IMPORTER, "multiprocessing.heap", "tempfile"))
 
 
 def import_main(main: ModuleType, setup: Setup) -> None:
-    """Run the main file's top level. Unless the user chose "spawn", stop it before it destroys a file."""
+    """Run the main file's top level. Unless the user chose "spawn", keep it from harming the submitter."""
     is_requested = setup.snapshot is None
     source = b"".join(setup.source.splitlines(keepends=True)[: setup.line_count])
     main.__name__ = "__mp_main__"
     try:
         code = compile(source, str(main.__file__), "exec", dont_inherit=True)
-        with nullcontext() if is_requested else _FileGuard().installed():
+        with ExitStack() as stack:
+            if not is_requested:
+                stack.enter_context(_FileGuard().installed())
+                stack.enter_context(_without_exit_handlers(main))
+                if (program := entered()[1]) and program.forwarding:
+                    stack.enter_context(_without_log_handlers())
+                stack.callback(_reseed)
             exec(code, vars(main))
     except (Exception, SystemExit) as error:
         if not is_requested:
             # Avoid `add_note`: the class may forbid attribute assignment.
             vars(error).setdefault("__notes__", []).append(HINT)
         raise
+
+
+@contextmanager
+def _patched(owner: object, name: str, replacement: Any) -> Iterator[None]:
+    original = getattr(owner, name)
+    setattr(owner, name, update_wrapper(replacement, original))
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
+
+
+def _list_calling_modules() -> set[object]:
+    return {frame.f_globals.get("__name__") for frame, _ in walk_stack(sys._getframe())}
+
+
+@contextmanager
+def _without_exit_handlers(main: ModuleType) -> Iterator[None]:
+    """Skip the main file's. They would get the submitter's variables, and clean up what that still uses."""
+    register, is_active = atexit.register, True
+
+    def register_unless_main(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> object:
+        is_main = (
+            sys._getframe(1).f_globals is vars(main) or getattr(function, "__module__", "") == main.__name__
+        )
+        return function if is_active and is_main else register(function, *args, **kwargs)
+
+    with _patched(atexit, "register", register_unless_main):
+        yield
+    is_active = False  # modules may have imported the patched function by name
+
+
+@contextmanager
+def _without_log_handlers() -> Iterator[None]:
+    """Remove the main file's afterwards, and the root logger's, so that records reach the submitter's current ones."""
+    import logging  # lazy: slots load this module
+
+    add_handler = logging.Logger.addHandler
+    added: list[tuple[logging.Logger, logging.Handler]] = []
+
+    def add_and_record(logger: logging.Logger, hdlr: logging.Handler) -> None:
+        add_handler(logger, hdlr)
+        if logger is logging.root or _IMPORTER not in _list_calling_modules():
+            added.append((logger, hdlr))
+
+    with _patched(logging.Logger, "addHandler", add_and_record):
+        yield
+    for logger, handler in added:
+        logger.removeHandler(handler)
+
+
+def _reseed() -> None:
+    """Reseed ``random``, as a fork does. A top-level seed would give all processes the same numbers."""
+    if random := sys.modules.get("random"):
+        random.seed()
 
 
 class _FileGuard:
@@ -56,20 +121,17 @@ class _FileGuard:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        originals = [
-            (module := import_module(module_name), name, getattr(module, name))
-            for module_name, names in _DESTRUCTIVE_FUNCTIONS.items()
-            for name in names
-        ]
-        for module, name, function in originals:
-            setattr(module, name, update_wrapper(_Guarded(self, function), function))
-        self._is_active = True
-        try:
-            yield
-        finally:
-            self._is_active = False  # modules may have imported the patched functions by name
-            for module, name, function in originals:
-                setattr(module, name, function)
+        # Import all modules first: ``shutil`` looks up the real functions in ``os.supports_dir_fd``.
+        modules = {import_module(name): functions for name, functions in _DESTRUCTIVE_FUNCTIONS.items()}
+        with ExitStack() as stack:
+            for module, names in modules.items():
+                for name in names:
+                    stack.enter_context(_patched(module, name, _Guarded(self, getattr(module, name))))
+            self._is_active = True
+            try:
+                yield
+            finally:
+                self._is_active = False  # modules may have imported the patched functions by name
 
     def check(self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Raise RuntimeError if a call would destroy a file that the import has not created."""
@@ -84,10 +146,12 @@ class _FileGuard:
             # Lenient: the function itself reports an inaccessible path.
             if not os.path.lexists(path):
                 self._created.add(path)
-            elif path not in self._created and _destroys(function, path, args[1:], kwargs):
-                modules = {frame.f_globals.get("__name__") for frame, _ in walk_stack(sys._getframe())}
-                if _TRUSTED_MODULES.isdisjoint(modules):
-                    raise RuntimeError(f"every process would overwrite or delete {os.fsdecode(argument)}")
+            elif (
+                path not in self._created
+                and _destroys(function, path, args[1:], kwargs)
+                and _TRUSTED_MODULES.isdisjoint(_list_calling_modules())
+            ):
+                raise RuntimeError(f"every process would overwrite or delete {os.fsdecode(argument)}")
 
 
 class _Guarded:

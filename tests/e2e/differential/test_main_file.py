@@ -104,6 +104,56 @@ PROGRAMS = {
         assert (call(abs, -1), open("data").read()) == (1, "kept")
         """,
     ),
+    "exit handlers of the top level run only in the program": (
+        """
+        import atexit, shutil, tempfile
+        WORK = tempfile.mkdtemp(dir=".")
+        @atexit.register
+        def clean_up(): shutil.rmtree(WORK)
+        def set_up(): atexit.register(os.mkdir, f"{WORK}/exited")
+        """,
+        """
+        call(set_up)
+        assert os.listdir(WORK) == ["exited"]
+        """,
+    ),
+    "log records reach the program's current handlers": (
+        """
+        import logging
+        logging.basicConfig(filename="default.log")
+        LOG = logging.getLogger("app")
+        LOG.addHandler(logging.FileHandler("app.log"))
+        def work(): LOG.warning("once")
+        """,
+        """
+        logging.basicConfig(filename="chosen.log", force=True)
+        call(work)
+        assert [open(f"{name}.log").read().count("once") for name in ("default", "app", "chosen")] == [0, 1, 1]
+        """,
+    ),
+    "seed of the top level does not give all processes the same numbers": (
+        "import random\nrandom.seed(1)",
+        "assert call(random.random) != call(random.random)",
+    ),
+    "definitions that the import would lack or get wrong are sent": (
+        """
+        import collections
+        if os.path.exists("started"):
+            def stage(): return "later"
+        else:
+            def stage(): return "first"
+        def scale(x): return "placeholder"
+        def prepare(factor):
+            global Row, scale
+            Row = collections.namedtuple("Row", "x")
+            def scale(x): return Row(x * factor)
+        """,
+        """
+        open("started", "w").close()
+        prepare(3)
+        assert (call(stage), call(scale, 2), type(call(scale, 2))) == ("first", (6,), Row)
+        """,
+    ),
     "edited file is not imported": (
         "def read(): return 'running'",
         """
@@ -186,3 +236,15 @@ def test_package_that_the_node_lacks_names_the_ways_out(
         assert call(abs, -1, mp_context=FORK) == 1
         """
     run("import library", guarded, tmp_path / "program", remote_environment(one_slot_cluster, tmp_path))
+
+
+@pytest.mark.requires(modules=["numpy"])
+def test_shared_array_warns_only_if_a_call_names_it(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
+    guarded = """
+        ARRAY = numpy.frombuffer(mmap.mmap(-1, 8))
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", RuntimeWarning)
+            assert (call(abs, -1), len(caught)) == (1, 0)
+            assert (call(lambda: ARRAY[0]), len(caught)) == (0, 1)
+        """
+    run("import mmap, numpy, warnings", guarded, tmp_path, one_slot_cluster.environment)
