@@ -14,7 +14,7 @@ from itertools import islice
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
-from raftctl.calls.capture.probes import list_globals
+from raftctl.calls.serialization.probes import list_globals
 from raftd.calls import cloudpickle
 from raftd.calls.pickling.module_index import SCALAR_TYPES, Home, namespace_of, read_variable
 from raftd.calls.pickling.pickles import DYNAMIC_LOOKUPS, MAIN_NAMES

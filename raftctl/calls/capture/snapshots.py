@@ -158,6 +158,7 @@ class SnapshotTracker:
             (module, key): (module, key.removesuffix(STATE_SUFFIX))
             for module in checksums
             for key in checksums[module]
+            if (module, key.removesuffix(STATE_SUFFIX)) in self._reach.places
         }
         sent = self.variables.list_sent()
         sent_ids = {id(value) for place, value in sent.items() if self.variables.modules.is_updated[place]}

@@ -165,9 +165,8 @@ class CallProcess:
     def _import_main(self, setup: Setup, cwd: str) -> None:
         main_import.import_main(self.main, setup)
         SETUP.shared |= {name: value for name, value in vars(self.main).items() if is_definition(value)}
-        if (
-            setup.snapshot is not None
-        ):  # the submitter has run the same code, so its settings are the newer ones
+        if setup.snapshot is not None:
+            # The submitter has run the same code, so its settings are the newer ones.
             os.chdir(cwd)
             self.env_changes.restore_submitted()
             _restore_settings(_get_program())
@@ -195,9 +194,8 @@ class CallProcess:
             ImportError: a module called ``sys.exit`` at import time, for example while parsing options.
             Exception: unpickling runs user code, which can raise anything.
         """
-        token = self._is_unpickling.set(
-            True
-        )  # as in `_unpickling`, which is too slow for each item of a chunk
+        # As in `_unpickling`, which is too slow for each item of a chunk.
+        token = self._is_unpickling.set(True)
         try:
             value = (
                 read(data) if read else pickle.loads(data) if isinstance(data, bytes) else pickle.load(data)
@@ -252,9 +250,8 @@ class CallProcess:
             variables |= {(module, name): True for name in objects}
         with self._unpickling():
             for module in {place[0] for place in variables}:
-                with suppress(
-                    Exception, SystemExit
-                ):  # it may need a file or package that only the client has
+                # It may need a file or package that only the client has.
+                with suppress(Exception, SystemExit):
                     import_module(module)
         return variables
 

@@ -31,7 +31,7 @@ def set_rate():
 """
 
 PRELUDE = r"""
-import importlib, re, warnings, raftctl, config
+import argparse, importlib, re, warnings, raftctl, config
 def show(message, *_):
     assert "secret" not in str(message)
     print(*re.findall(r"value of (\S+):", str(message)))
@@ -160,6 +160,7 @@ def test_difference_breaks_the_pool_unless_it_is_accepted_by_name(
         def use(_): config.use()
         config.set_rate()
         call_in_pool(config.get_table)  # which cannot reach the variable
+        call_in_pool(lambda: argparse.Namespace(LR="LR").LR)  # nor can this, although it has the name
         warnings.simplefilter("ignore")
         warnings.filterwarnings("ignore", ".*")
         with Pool() as pool:
