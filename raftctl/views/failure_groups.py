@@ -42,14 +42,14 @@ class FailureGroup(Record):
 
 def shorten_reason(task: Task | Attempt) -> str:
     """Return a reason's first line. Exit status 1 is uninformative, so the last line of stderr stands for it."""
-    fields = task.reason_fields
+    fields, line = task.reason_fields, task.reason.strip().partition("\n")[0]
     if (
         task.reason_code == ReasonCode.EXIT_STATUS
         and fields.keys() == {"status", "stderr"}
         and fields["status"] == "1"
     ):
-        return fields["stderr"]
-    return task.reason.strip().partition("\n")[0]
+        return fields["stderr"] + line.partition(f": {fields['stderr']}")[2]  # with the node's note, if any
+    return line
 
 
 def suggest_mem_flag(tasks: Iterable[Task]) -> str:

@@ -32,5 +32,5 @@ def find_project_hint(report: AttemptReport, stderr: bytes) -> tuple[str, str] |
     if report.import_hints is not None and (match := _MISSING_MODULE.search(stderr)):
         return report.import_hints.explain(match[1].decode(), lambda kind, name: f"--project-{kind} {name}")
     if cause := git_ignored.explain_missing_file(error, report.git_ignored, in_project=True):
-        return cause[0], git_ignored.format_paths("--in", cause[1])
+        return cause[0], f"submit it again with {git_ignored.format_paths('--in', cause[1])}"
     return None

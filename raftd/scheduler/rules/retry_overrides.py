@@ -225,7 +225,7 @@ def _validate_names(command: Retry, groups: list[_Group], label: str, *, is_grap
                 return Rejection("invalid_request", message, hint + (uploads and f", such as {uploads}"))
             hint = "submit it again to add a file"
             if PROJECT in names and not command.replaces_project:
-                hint = f"raftctl retry {label} --project PATH, to replace the project"
+                hint += f"; to replace the project: raftctl retry {label} --project PATH"
             elif uploads:
                 hint += f"; a retry only replaces uploads, such as {uploads}"
             return Rejection(

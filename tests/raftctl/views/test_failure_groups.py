@@ -82,3 +82,11 @@ def test_tasks_are_grouped_by_exit_status() -> None:
     summaries = [group.reason for group in failure_groups.group_failures(tasks)]
     # Exit status 1 is uninformative, so it is omitted.
     assert summaries == ["boom at …", "exit status 2: boom at 2", "exit status 3: boom at 3"]
+
+
+@pytest.mark.parametrize("stderr", ["cat: data/a: No such file", "1"])
+def test_short_reason_keeps_the_nodes_explanation(stderr: str) -> None:
+    reason = exit_status_reason(1, stderr).with_note("the upload omits data/")
+    task = make_task(1, TaskState.FAILED, reason=reason.text)
+    task = replace(task, reason_code=reason.code, reason_fields=dict(reason.fields))
+    assert failure_groups.shorten_reason(task) == f"{stderr}; the upload omits data/"

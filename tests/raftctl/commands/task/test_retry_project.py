@@ -119,6 +119,12 @@ def test_names_are_checked_before_the_upload(
     assert (result.code, submitted in result.err, count_blobs(cli)) == (ExitCode.USAGE, True, blob_count)
 
 
+def test_missing_upload_needs_a_new_submission(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    Path(".gitignore").write_text("conf/")
+    submit_and_fail(cli, cluster, "--project", ".")
+    assert "submit it again" in cli("retry", "j1", "--in", "conf").err
+
+
 def test_many_changes_are_listed_by_directory() -> None:
     assert _summarize_changes({"a.py", "src/b.py"}) == ["a.py", "src/b.py"]
     assert _summarize_changes({"a.py", *(f"src/{n}/b.py" for n in range(200))}) == ["a.py", "src/"]
