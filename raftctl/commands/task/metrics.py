@@ -60,6 +60,8 @@ def print_metrics(options: GlobalOptions, tasks: Sequence[Task]) -> None:
     warn_omitted(options, tasks, table)
     if verbose := next((task for task in tasks if _has_more_than_metrics(task)), None):
         output.notify(options, f"for a task's whole output: {prog()} result {verbose.task_id}")
+    if producer := next((task for task in tasks if task.output_files), None):
+        output.notify(options, f"to download one task's files: {prog()} result {producer.task_id} --into DIR")
 
 
 def _has_more_than_metrics(task: Task) -> bool:

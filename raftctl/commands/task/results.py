@@ -349,9 +349,9 @@ def require_results(tasks: Sequence[Task]) -> None:
 def _raise_if_unfinished(tasks: Sequence[Task]) -> None:
     for task in tasks:
         if not task.state.terminal:
-            raise CliError(
-                f"{task.task_id} has no result yet: it is {task.state}", f"{prog()} wait {task.task_id}"
-            )
+            is_sweep = len(tasks) > 1 and task.job_id and all(other.job_id == task.job_id for other in tasks)
+            hint = f"{prog()} wait {task.job_id if is_sweep else task.task_id}"
+            raise CliError(f"{task.task_id} has no result yet: it is {task.state}", hint)
 
 
 def _raise_if_failed(tasks: Sequence[Task], problem: str) -> None:

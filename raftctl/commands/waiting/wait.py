@@ -40,6 +40,7 @@ from raftctl.commands.waiting.oom_warnings import (
 from raftctl.commands.waiting.progress import show_progress
 from raftctl.commands.waiting.project_hints import suggest_new_project
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag, suggest_timeout_flag
+from raftctl.views.result_table import parse_metrics
 from raftd.base.cancellation import task_group
 from raftd.errors import ExitCode, RaftdError, TaskFailed, TaskNotFound
 from raftd.spec.file_names import PROJECT
@@ -267,6 +268,17 @@ async def _summarize(options: GlobalOptions, client: AsyncClient, job: Job, *, s
         if command := suggest_new_project(job.job_id, failed):
             output.notify(options, f"after fixing the code: {command}{flags}")
         mention_partial_files(options, failed)
+    with suppress(RaftdError):  # a hint must not change the outcome
+        await _suggest_comparison(options, client, job)
+
+
+async def _suggest_comparison(options: GlobalOptions, client: AsyncClient, job: Job) -> None:
+    """Explain how to see a sweep's table, if its first successful task has metrics."""
+    if job.kind != "shell" or job.succeeded < 2 or options.quiet:
+        return
+    async for task in client.tasks(job=job.job_id, states=[TaskState.SUCCEEDED], limit=1):
+        if parse_metrics(task):
+            notify(options, f"to compare the results: {prog()} result {job.job_id} --sort KEY")
 
 
 async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str]) -> None:

@@ -97,6 +97,7 @@ def test_result_of_unfinished_task_suggests_wait(cli: CliRunner) -> None:
     result = cli("task", "result", "t2")
     assert result.code == ExitCode.ERROR
     assert "try: raftctl wait t2" in result.err
+    assert "try: raftctl wait j1" in cli("result", "j1").err
 
 
 @pytest.mark.ci

@@ -82,6 +82,31 @@ def test_terminal_shows_a_job_as_a_table(cli: CliRunner, monkeypatch: pytest.Mon
     assert show_on_terminal(cli, monkeypatch, "t1").encode() == OUTPUTS["t1"]
 
 
+def test_hints_lead_from_wait_to_the_best_tasks_files(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def follow(hints: str, marker: str, value: str) -> list[str]:
+        [hint] = [line for line in hints.splitlines() if marker in line]
+        return [*hint.partition("raftctl ")[2].split()[:-1], value]
+
+    cli("submit", "shell", "--array", "1-2", "--", "train", "{}")
+    for task_id, stdout in ("t1", b'{"cost": 2}'), ("t2", b'{"cost": 1}'):
+        cluster.finish_task(task_id, inline=stdout, exit_status=0, files={"model": task_id.encode()})
+
+    compare = follow(cli("wait", "j1").err, "--sort", "cost")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    cli(*follow(cli(*compare).err, "--into", str(tmp_path)))
+
+    assert (tmp_path / "model").read_text() == "t2"
+
+
+def test_wait_suggests_no_sorting_without_metrics(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "shell", "--array", "1-2", "--", "train", "{}")
+    for task_id in "t1", "t2":
+        cluster.finish_task(task_id, inline=b"done", exit_status=0)
+    assert "--sort" not in cli("wait", "j1").err
+
+
 def test_wide_table_continues_below(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
