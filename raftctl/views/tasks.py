@@ -41,7 +41,7 @@ from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_m
 from raftctl.views.titles import fit_task_titles
 from raftd.base.cron import format_timestamp
 from raftd.errors import EVICTED
-from raftd.spec.file_names import PINNED_PREFIX, STDIN, from_utf8
+from raftd.spec.file_names import PINNED_PREFIX, PROJECT, STDIN, from_utf8
 from raftd.spec.reason_messages import COMMAND_NOT_FOUND_HINT
 from raftd.spec.reasons import ReasonCode
 from raftd.spec.resources import MIB, format_memory, format_memory_request
@@ -425,7 +425,7 @@ def _format_statistics(job: Job, stats: task_times.JobStatistics) -> list[tuple[
 
 def _format_job_retention(job: Job) -> str | None:
     if job.uncollected_count:
-        return f"until collected or purged ({pluralize(job.uncollected_count, 'task')} uncollected)"
+        return f"until collected with `result`, or purged ({pluralize(job.uncollected_count, 'task')} left)"
     return f"until {format_iso(job.expires_at_ms // 1000 * 1000)}" if job.expires_at_ms else None
 
 
@@ -495,8 +495,9 @@ def _format_time(ms: int | None, now: int) -> str:
 
 def _render_files(tasks: Sequence[Task], limit: int | None = None) -> list[tuple[str, Group | None]]:
     """Return the fields for the tasks' distinct inputs and output patterns. Lists above `limit` are abridged."""
+    labels = {STDIN: "standard input", PROJECT: "the project"}
     uploads = [
-        f"{'standard input' if name == STDIN else name}  {digest[:12]}"
+        f"{labels.get(name, name)}  {digest[:12]}"
         for name, digest in sorted({file for task in tasks for file in task.files.items()})
         if not name.startswith(PINNED_PREFIX)  # those blobs are not staged as files
     ]

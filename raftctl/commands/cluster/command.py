@@ -174,6 +174,8 @@ async def up(
         examples.append(f"{prog()} result last" if can_render else f"{prog()} wait last")
         if "shell" in record.options.allow:
             examples.append(f"{prog()} run echo hello")
+        if count_slots(launcher.directory, record) == 0:
+            examples = [f"{prog()} cluster invite workers --role worker"]
         if from_ is not None:
             examples = [f"{prog()} task list --state pending,scheduled", f"{prog()} node uncordon --all"]
         notify(options, "try: " + "\n     ".join(examples))

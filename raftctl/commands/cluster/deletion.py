@@ -78,11 +78,13 @@ async def _describe_work(client: AsyncClient, *, stale: bool) -> list[str]:
         "unfinished task": status.pending + status.running,
         "schedule": status.scheduled,
         "checkpoint": checkpoint_count,
-        "uncollected output file": min(file_count, MAX_COUNTED_FILES),
+        "output file": min(file_count, MAX_COUNTED_FILES),
     }
     work = [pluralize(count, noun) for noun, count in counts.items() if count]
     if file_count > MAX_COUNTED_FILES:
         work[-1] = f"over {work[-1]}"
+    if file_count:
+        work[-1] += " not yet downloaded"
     return work
 
 

@@ -141,7 +141,7 @@ def _warn_unchanged(options: GlobalOptions, replies: Sequence[Requeued], *, has_
     }
     if parts := [pluralize(count, noun) for noun, count in counts.items() if count]:
         subject = "version" if has_files else "limit"
-        output.notify(options, f"note: the old {subject} stays in {', '.join(parts)}")
+        output.notify(options, f"note: the new {subject} does not apply to {', '.join(parts)}")
 
 
 def _format_requeued(reply: Requeued) -> str:

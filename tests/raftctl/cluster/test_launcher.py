@@ -265,6 +265,11 @@ def test_tasks_save_before_the_members_stop(raftctl: Raftctl, tmp_path: Path) ->
     assert raftctl("cluster stop").out == "c: stopped n1\n"
 
 
+def test_cluster_without_slots_suggests_workers_instead_of_tasks(raftctl: Raftctl) -> None:
+    hints = raftctl("cluster up -n 1 --slots 0").err
+    assert ("--role worker" in hints, "submit" in hints) == (True, False)
+
+
 def test_down_deletes_work_only_after_confirmation(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -274,7 +279,7 @@ def test_down_deletes_work_only_after_confirmation(
     raftctl("submit noop --array 1-3 --delay 1h")
     raftctl("submit noop --cron @yearly")
     message = raftctl("cluster down", ExitCode.REJECTED).err
-    assert "3 unfinished tasks, 1 schedule, 1 uncollected output file" in message
+    assert "3 unfinished tasks, 1 schedule, 1 output file" in message
     assert "raftctl cluster down c --yes" in message
 
     for keys, code in (("\n", ExitCode.REJECTED), ("y\n", ExitCode.OK)):

@@ -73,3 +73,16 @@ def test_task_list_and_status_tell_a_sweep_apart_at_80_columns() -> None:
         replace(view, status=replace(view.status, executing=rows)), status.Details()
     )
     assert render_text(section).endswith("lr=0.001 opt=sgd bs=128")
+
+
+@pytest.mark.parametrize(
+    ("width", "start"), [(70, "attempt 2: sweep learning"), (57, "sweep learning"), (33, "sweep lr")]
+)
+def test_attempt_number_is_shown_whole_or_not_at_all(width: int, start: str) -> None:
+    view = make_view()
+    title = "sweep learning_rate=0.001 optimizer=adamw batch_size=64"
+    row = replace(view.status.executing[0], task=title, _values=SWEEP[0], attempt=2)
+    section = status.render_executing(
+        replace(view, status=replace(view.status, executing=(row,))), status.Details()
+    )
+    assert section.fitters["TASK"](width)[0].plain.startswith(start)
