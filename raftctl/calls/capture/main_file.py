@@ -12,7 +12,6 @@ import warnings
 from collections import Counter
 from functools import cache
 from pathlib import Path
-from traceback import walk_stack
 from types import CodeType, FrameType
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -133,9 +132,14 @@ def _read(file: str) -> bytes:
 
 def _find_top_level_frame() -> FrameType | None:
     variables = vars(sys.modules["__main__"])
-    top = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001  # documented API
-    frames = [frame for frame, _ in walk_stack(top) if frame.f_globals is variables] if top else []
-    return frames[-1] if frames and frames[-1].f_code.co_name == "<module>" else None
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001  # documented API
+    outermost = None
+    # A variable that still held this function's frame would be a cycle, which keeps the caller's executor alive.
+    while frame is not None:
+        if frame.f_globals is variables:
+            outermost = frame
+        frame = frame.f_back
+    return outermost if outermost is not None and outermost.f_code.co_name == "<module>" else None
 
 
 @cache
