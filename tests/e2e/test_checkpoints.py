@@ -91,7 +91,7 @@ def test_object_checkpoint_in_a_shared_directory_has_stdout_but_no_files(cluster
     """
     (cluster.home / "loop.py").write_text(textwrap.dedent(program))
     expected = "".join(str(row) * 400_000 + "\n" for row in range(1, 5))
-    assert cluster.run("run", *RETRIES, "python", "loop.py").stdout == expected
+    assert cluster.run("run", *RETRIES, sys.executable, "loop.py").stdout == expected
     assert cluster.run("result", "last").stdout == expected
     assert [line[0] for line in (cluster.home / "shared.csv").read_text().split()] == list("12344")
 

@@ -58,7 +58,9 @@ export class RaftPanel {
     const isRecent = time => !time || cluster.now() - time < RECENT_MS
     // Ignore leader changes during startup, which can happen without a fault.
     const changes = cluster.leaderships.slice(1).filter(tenure => tenure.start > cluster.leaderships[0].start + STARTUP_MS)
-    return cluster.logs.some(log => cluster.faultState(log.node)) || cluster.absences.some(absence => isRecent(absence.end)) ||
+    // If every node is unreachable, the fault may be the dashboard's own, such as one slow poll.
+    const states = cluster.logs.map(log => cluster.faultState(log.node))
+    return (states.some(Boolean) && states.some(state => state !== 'unreachable')) || cluster.absences.some(absence => isRecent(absence.end)) ||
       changes.some(tenure => isRecent(tenure.start))
   }
 
