@@ -5,7 +5,7 @@
     app = CommandGroup()
 
     @app.command()
-    async def info(options: GlobalOptions, client: AsyncClient, job_id: str) -> None:
+    async def info(options: GlobalOptions, client: TaskClient, job_id: str) -> None:
         '''Show a job's progress.'''
         job = await client.job(job_id)
         output.emit(options, views.data.dump_job(job), [job.job_id], lambda: f"{job.finished}/{job.total}")
@@ -26,7 +26,7 @@ from typing import Any, NoReturn, TypeVar, cast
 import typer
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli.blocked_ports import check_ports
 from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.parsing import AliasGroup, BaseCommand
@@ -89,7 +89,7 @@ def _make_callback(command: Command) -> Callable[..., None]:
 
 
 @asynccontextmanager
-async def _open_client(options: GlobalOptions) -> AsyncIterator[AsyncClient]:
+async def _open_client(options: GlobalOptions) -> AsyncIterator[TaskClient]:
     try:
         client = _create_client(options)
     except RaftdError as error:
@@ -98,15 +98,15 @@ async def _open_client(options: GlobalOptions) -> AsyncIterator[AsyncClient]:
         async with client:
             yield client
         return
-    yield cast("AsyncClient", placeholder)
+    yield cast("TaskClient", placeholder)
 
 
-def _create_client(options: GlobalOptions) -> AsyncClient:
+def _create_client(options: GlobalOptions) -> TaskClient:
     endpoints = options.locate()
     if len(endpoints.addresses) > 1:
         # Try the cached leader first, so that an unreachable first node does not delay every command.
         endpoints = replace(endpoints, last_leader=last.load_leader(), save_leader=last.save_leader)
-    client = AsyncClient(endpoints, timeout=options.configured_timeout_s())
+    client = TaskClient(endpoints, timeout=options.configured_timeout_s())
     client._internal.tasks.collect_manually()  # commands collect once they have written a result
     return client
 

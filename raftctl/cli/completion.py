@@ -22,7 +22,7 @@ from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.text import sanitize
 from raftctl.cli import root
 from raftctl.cli.aliases import get_aliases
@@ -323,7 +323,7 @@ async def _fetch_recent(options: GlobalOptions, *, jobs: bool) -> Candidates:
     running = tuple((name, address) for name, address in endpoints.addresses if name not in unavailable)
     if not running:
         return {}
-    client = AsyncClient(replace(endpoints, addresses=running), timeout=RPC_TIMEOUT_S)
+    client = TaskClient(replace(endpoints, addresses=running), timeout=RPC_TIMEOUT_S)
     try:
         async with client, asyncio.timeout(RPC_TIMEOUT_S):
             if jobs:

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
 from raftctl.api.internal.selectors import DependencyResolver
+from raftctl.api.task_client import TaskClient
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
@@ -28,7 +28,7 @@ class IdKind(Enum):
 
 
 async def resolve_ids(
-    client: AsyncClient, args: Iterable[str], kind: IdKind = IdKind.ALL, **flags: Any
+    client: TaskClient, args: Iterable[str], kind: IdKind = IdKind.ALL, **flags: Any
 ) -> list[str]:
     """Resolve selectors to unique ids. `flags` are forwarded to the SDK's resolver, and its errors propagate."""
     resolutions = await client._internal.selectors.resolve(args, prefer_jobs=kind is IdKind.JOBS, **flags)
@@ -39,7 +39,7 @@ async def resolve_ids(
 
 
 async def resolve_newest(
-    options: GlobalOptions, client: AsyncClient, args: Iterable[str], **flags: Any
+    options: GlobalOptions, client: TaskClient, args: Iterable[str], **flags: Any
 ) -> dict[str, Resolution]:
     """Resolve selectors by id, keeping only the newest match for each name and warning about the rest."""
     resolutions = await client._internal.selectors.resolve(args, newest_only=True, **flags)
@@ -47,7 +47,7 @@ async def resolve_newest(
     return {resolution.newest: resolution for resolution in resolutions}
 
 
-def create_resolver(options: GlobalOptions, client: AsyncClient) -> DependencyResolver:
+def create_resolver(options: GlobalOptions, client: TaskClient) -> DependencyResolver:
     """Return a dependency resolver that prints the notes of `warn_ambiguous`."""
     return client._internal.selectors.create_resolver(partial(warn_ambiguous, options))
 
@@ -63,7 +63,7 @@ def warn_ambiguous(options: GlobalOptions, resolutions: Iterable[Resolution]) ->
             output.notify(options, f"note: {resolution.ambiguity_warning}")
 
 
-async def _convert_id(client: AsyncClient, ident: str, kind: IdKind, *, stale: bool) -> Iterable[str]:
+async def _convert_id(client: TaskClient, ident: str, kind: IdKind, *, stale: bool) -> Iterable[str]:
     """Expand a job to its tasks, or map a task to its job, as `kind` requires."""
     if kind is IdKind.TASKS and is_job(ident):
         return (await client.job(ident, stale=stale)).task_ids

@@ -25,7 +25,7 @@ _REQUEUED = ProtoMapper(m.Requeued, pb.RetryResult, only_record=["id", "error"],
 def encode_overrides(
     mem: str, run_timeout: Duration | str | None, *, fresh: bool, resume: bool
 ) -> pb.RetryItem:
-    """Encode the options of `AsyncClient.retry`, except for the files."""
+    """Encode the options of `TaskClient.retry`, except for the files."""
     run_timeout_ms = None if run_timeout is None else to_ms(parse_duration_s(run_timeout))
     memory_mib = new_resources(mem, 0, {}).memory_mib
     return pb.RetryItem(memory_mib=memory_mib, run_timeout_ms=run_timeout_ms, fresh=fresh, resume=resume)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.private_files import replace_file
 from raftctl.client.models import NodeRow
@@ -41,7 +41,7 @@ def list_down(directory: ClusterDirectory) -> set[str]:
 
 
 async def find_responsive(
-    client: AsyncClient, directory: ClusterDirectory, names: Collection[str]
+    client: TaskClient, directory: ClusterDirectory, names: Collection[str]
 ) -> list[NodeRow]:
     """Return those of the nodes that can be drained: they are running and hold a lease, and there is a quorum."""
     down = list_down(directory)
@@ -72,7 +72,7 @@ def mark(directory: ClusterDirectory, rows: Sequence[NodeRow]) -> Iterator[None]
         yield
 
 
-async def undo(client: AsyncClient, directory: ClusterDirectory, warn: Callable[[str], None]) -> None:
+async def undo(client: TaskClient, directory: ClusterDirectory, warn: Callable[[str], None]) -> None:
     """Restore the eligibility of the marked nodes. Without a quorum, leave that to the next start."""
     names = [name for name in list_marked(directory) if _is_unlocked(_marker(directory, name))]
     if not names or not directory.require().has_quorum_without(list_down(directory)):
@@ -90,7 +90,7 @@ async def undo(client: AsyncClient, directory: ClusterDirectory, warn: Callable[
         remove_file(_marker(directory, name))
 
 
-async def stop_tasks(client: AsyncClient, directory: ClusterDirectory, names: Collection[str]) -> None:
+async def stop_tasks(client: TaskClient, directory: ClusterDirectory, names: Collection[str]) -> None:
     """Stop and requeue the nodes' tasks, with their grace periods, and leave the nodes drained.
 
     A task can save a checkpoint only while there is a quorum, so this must precede the first member's exit. Without a

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.failures import attach_filename
 from raftctl.client.models import now_ms
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -88,7 +88,7 @@ def write_new_member(directory: ClusterDirectory, record: ClusterRecord, node: N
     write(directory.join_file(node), template.for_new_member(node.name, node.address, _member_specs(record)))
 
 
-async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, client: AsyncClient) -> None:
+async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, client: TaskClient) -> None:
     """Create the workers' invitation and join file, unless a valid one exists."""
     path = directory.invitation_file
     valid_names = {entry.name for entry in await client.admin.invitations() if entry.state == "valid"}

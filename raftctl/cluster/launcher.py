@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.durations import format_duration, format_iso
 from raftctl.base.failures import format_os_error, hint_for_message
 from raftctl.base.hints import prog
@@ -129,7 +129,7 @@ class Launcher:
         stage = Stage.READY if wait or overrides.slow else Stage.SERVING
         result = await self._start(record, record.names, stage, overrides.bundle)
         if overrides.slow and overrides.backup is not None:  # its settings replace the initial lease
-            async with AsyncClient(build_endpoints(self.directory, record), timeout=self.timeout_s) as client:
+            async with TaskClient(build_endpoints(self.directory, record), timeout=self.timeout_s) as client:
                 await client.admin.set_settings({"lease_ms": slow_elections.LEASE_MS})
         self.directory.write(replace(record, complete=True))
         result.created = True
@@ -226,7 +226,7 @@ class Launcher:
                 stage = Stage.SERVING
             result = await startup.run(names, stage, resumed, host_failures)
             if has_drains:
-                async with AsyncClient(build_endpoints(self.directory, record)) as client:
+                async with TaskClient(build_endpoints(self.directory, record)) as client:
                     await drains.undo(client, self.directory, self.notify)
             if record.uses_ssh:  # pick up the newly created data directories
                 await backend.refresh(self._filter_by_state(names, ProcessState.RUNNING))
@@ -391,7 +391,7 @@ class Launcher:
         """Call `drains.stop_tasks`, and undo it on Ctrl-C. A cluster that is broken must still stop."""
         self.progress("stopping the tasks")
         with suppress(CorruptState, ConfigError):  # its join files are unusable
-            async with AsyncClient(build_endpoints(self.directory, record)) as client:
+            async with TaskClient(build_endpoints(self.directory, record)) as client:
                 try:
                     async with self._explain_slow_stop(record, names, "kill"):
                         await drains.stop_tasks(client, self.directory, names)
@@ -417,7 +417,7 @@ class Launcher:
         await asyncio.sleep(SLOW_STOP_S)
         tasks, nodes, raftctl = [], " ".join(names), Target(self.directory.name).command_prefix
         with suppress(RaftdError):  # there may be no leader
-            async with AsyncClient(build_endpoints(self.directory, record)) as client:
+            async with TaskClient(build_endpoints(self.directory, record)) as client:
                 running = client.tasks(states=["running"])
                 tasks = [task async for task in running if task.grace_ms and task.attempts[-1].node in names]
         if tasks:
@@ -543,7 +543,7 @@ class Launcher:
     ) -> None:
         """Write a new node's join file and record, unless an interrupted command already did."""
         if worker:  # the previous invitation may have been revoked
-            async with AsyncClient(build_endpoints(self.directory, record), timeout=self.timeout_s) as client:
+            async with TaskClient(build_endpoints(self.directory, record), timeout=self.timeout_s) as client:
                 await join_files.invite_workers(self.directory, record, client)
         if name not in record.names:
             with ports.reserve_ports(1, self.timeout_s) as (port,):

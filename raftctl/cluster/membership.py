@@ -7,7 +7,7 @@ only the remaining steps, so it can be retried with the same arguments after an 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.client.nodes import Membership, NodeInfo, find_leader
@@ -27,7 +27,7 @@ SLOW_PROBE_TIMEOUT_S = 10.0
 # --- names -----------------------------------------------------------------------------------------------------------
 
 
-async def resolve_node(client: AsyncClient, selector: str, timeout_s: float = PROBE_TIMEOUT_S) -> str:
+async def resolve_node(client: TaskClient, selector: str, timeout_s: float = PROBE_TIMEOUT_S) -> str:
     """Resolve the ``leader`` alias to a node name. Other selectors are returned unchanged.
 
     Does not wait for an election: without a leader, it raises an error that explains why (exit code 4).
@@ -44,7 +44,7 @@ async def resolve_node(client: AsyncClient, selector: str, timeout_s: float = PR
 
 
 async def resolve_nodes(
-    client: AsyncClient, selectors: Sequence[str], timeout_s: float = PROBE_TIMEOUT_S
+    client: TaskClient, selectors: Sequence[str], timeout_s: float = PROBE_TIMEOUT_S
 ) -> list[str]:
     """Resolve selectors, which may be comma-separated as in ``leader,n2``, to unique node names.
 
@@ -57,7 +57,7 @@ async def resolve_nodes(
     return list(dict.fromkeys([await resolve_node(client, part, timeout_s) for part in parts]))
 
 
-async def probe_node(client: AsyncClient, node: str, timeout_s: float = PROBE_TIMEOUT_S) -> NodeInfo | None:
+async def probe_node(client: TaskClient, node: str, timeout_s: float = PROBE_TIMEOUT_S) -> NodeInfo | None:
     """Query a node by name or address. Return None if it is unknown or unreachable."""
     try:
         return await client._internal.cluster.node_info(node, timeout=timeout_s)
@@ -65,13 +65,13 @@ async def probe_node(client: AsyncClient, node: str, timeout_s: float = PROBE_TI
         return None
 
 
-async def is_worker(client: AsyncClient, name: str) -> bool:
+async def is_worker(client: TaskClient, name: str) -> bool:
     """Return whether `name` is a registered worker."""
     nodes = (await client._internal.cluster.brief_status(stale=True)).nodes
     return any(node.name == name and node.role == "worker" for node in nodes)
 
 
-async def check_member(client: AsyncClient, members: Membership, name: str) -> None:
+async def check_member(client: TaskClient, members: Membership, name: str) -> None:
     """Raise Rejected if `name` is a worker, or NotFound if it is unknown."""
     if members.member(name) is not None:
         return
@@ -112,7 +112,7 @@ class AddResult(Record):
 
 
 async def add_member(
-    client: AsyncClient,
+    client: TaskClient,
     poller: Poller,
     name: str,
     address: str,
@@ -182,7 +182,7 @@ async def add_member(
     return AddResult(store_id, index, await _await_removal(client, poller, old) if old else members)
 
 
-async def _poll_replacement(client: AsyncClient, poller: Poller, old: str, new: str, *, force: bool) -> str:
+async def _poll_replacement(client: TaskClient, poller: Poller, old: str, new: str, *, force: bool) -> str:
     """Return the progress of decommissioning `old`. If the leader rejects it, raise, or override with `force`."""
     try:
         if not force:
@@ -195,7 +195,7 @@ async def _poll_replacement(client: AsyncClient, poller: Poller, old: str, new: 
     return ""
 
 
-async def _await_node(client: AsyncClient, poller: Poller, name: str, address: str) -> NodeInfo:
+async def _await_node(client: TaskClient, poller: Poller, name: str, address: str) -> NodeInfo:
     infos: list[NodeInfo] = []
 
     async def poll() -> str:
@@ -213,7 +213,7 @@ async def _await_node(client: AsyncClient, poller: Poller, name: str, address: s
     return infos[0]
 
 
-async def wait_for_worker(client: AsyncClient, poller: Poller, name: str) -> NodeInfo:
+async def wait_for_worker(client: TaskClient, poller: Poller, name: str) -> NodeInfo:
     """Wait until a new worker has registered itself and can run tasks, and return its info."""
     infos: list[NodeInfo] = []
 
@@ -228,7 +228,7 @@ async def wait_for_worker(client: AsyncClient, poller: Poller, name: str) -> Nod
     return infos[-1]
 
 
-async def promote_member(client: AsyncClient, poller: Poller, name: str) -> Membership:
+async def promote_member(client: TaskClient, poller: Poller, name: str) -> Membership:
     """Promote a learner once it has caught up, wait until it is a voter, and return the new membership."""
 
     async def poll(members: Membership) -> str:
@@ -264,7 +264,7 @@ def describe_catch_up(leader: NodeInfo | None, name: str) -> str:
 
 
 async def remove_member(
-    client: AsyncClient,
+    client: TaskClient,
     poller: Poller,
     name: str,
     *,
@@ -304,7 +304,7 @@ class ReplicaDeficit(Record):
     output_count: int | None = None
 
 
-async def decommission(client: AsyncClient, poller: Poller, name: str, successor: str = "") -> ReplicaDeficit:
+async def decommission(client: TaskClient, poller: Poller, name: str, successor: str = "") -> ReplicaDeficit:
     """Wait until a node's blobs and task output are replicated to the other voters, and return any deficit.
 
     Raises:
@@ -322,7 +322,7 @@ async def decommission(client: AsyncClient, poller: Poller, name: str, successor
 
 
 async def _poll_decommission(
-    client: AsyncClient, poller: Poller, name: str, successor: str
+    client: TaskClient, poller: Poller, name: str, successor: str
 ) -> tuple[str, ReplicaDeficit]:
     """Return a progress message ("" when done) and the current replica deficit."""
     is_done, count, output_count = await client._internal.members.decommission(name, successor)
@@ -353,9 +353,7 @@ def check_quorum_without(
         )
 
 
-async def _await_removal(
-    client: AsyncClient, poller: Poller, name: str, *, force: bool = False
-) -> Membership:
+async def _await_removal(client: TaskClient, poller: Poller, name: str, *, force: bool = False) -> Membership:
     """Wait until a removed member is safe to stop, and return the new membership."""
     index = 0  # a log index at or after the removal; 0 until known
 
@@ -400,7 +398,7 @@ def explain_pending_removal(
     return f"{sum(applied)} of {len(members.voters)} voters have applied the removal of {name}"
 
 
-async def wait_for_name_release(client: AsyncClient, poller: Poller, name: str) -> None:
+async def wait_for_name_release(client: TaskClient, poller: Poller, name: str) -> None:
     """Wait until a removed member's node and task leases expire, which frees its name."""
 
     async def poll() -> str:
@@ -411,7 +409,7 @@ async def wait_for_name_release(client: AsyncClient, poller: Poller, name: str) 
     await poller.until(poll, interval_s=0.25)
 
 
-async def remove_worker(client: AsyncClient, poller: Poller, name: str, *, is_dead: bool) -> None:
+async def remove_worker(client: TaskClient, poller: Poller, name: str, *, is_dead: bool) -> None:
     """Deregister a stopped worker, retrying until its lease has expired.
 
     Args:
@@ -432,7 +430,7 @@ async def remove_worker(client: AsyncClient, poller: Poller, name: str, *, is_de
 
 
 async def _poll_members(
-    client: AsyncClient,
+    client: TaskClient,
     poller: Poller,
     condition: Callable[[Membership], Awaitable[str]],
     *,

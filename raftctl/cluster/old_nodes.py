@@ -2,7 +2,7 @@
 
 from contextlib import closing, suppress
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.text import join_names
 from raftctl.cluster import readiness
@@ -42,7 +42,7 @@ async def _fetch_versions(directory: ClusterDirectory, record: ClusterRecord) ->
     running = [node for node in record.nodes if directory.processes.state(node.name) not in silent]
     if not running:
         return {}
-    async with AsyncClient(build_endpoints(directory, record), timeout=PROBE_TIMEOUT_S) as client:
+    async with TaskClient(build_endpoints(directory, record), timeout=PROBE_TIMEOUT_S) as client:
         infos = await readiness.probe_nodes(client, running, PROBE_TIMEOUT_S)
         if not infos or any(info.format >= MIN_FORMAT for info in infos.values()):
             return {}

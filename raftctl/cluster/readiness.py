@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.polling import Poller
@@ -22,7 +22,7 @@ NOT_STARTED = "is not started yet"
 
 
 async def probe_nodes(
-    client: AsyncClient, nodes: Iterable[NodeRecord], timeout_s: float
+    client: TaskClient, nodes: Iterable[NodeRecord], timeout_s: float
 ) -> dict[str, NodeInfo]:
     """Query the nodes concurrently and return the responses that arrive in time, by name."""
     infos = {}
@@ -49,7 +49,7 @@ async def _is_port_open(node: NodeRecord) -> bool:
     return node.worker or await asyncio.to_thread(is_listening, node.port, node.host)
 
 
-async def find_unreachable(client: AsyncClient, nodes: Sequence[NodeRecord], timeout_s: float) -> list[str]:
+async def find_unreachable(client: TaskClient, nodes: Sequence[NodeRecord], timeout_s: float) -> list[str]:
     """Return the nodes that are not serving yet. Local workers need only listen, as queries go through members."""
     local_workers = [node for node in nodes if node.worker and not node.ssh]
     serving = {*await probe_nodes(client, [node for node in nodes if node not in local_workers], timeout_s)}

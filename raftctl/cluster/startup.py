@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.client.nodes import find_leader
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files, readiness, start_errors
@@ -106,9 +106,7 @@ class Startup:
         workers = [node for node in map(record.node, names) if node.worker]
         join_files.refresh_invitation(directory, record)
         self._record_failures(host_failures)
-        async with AsyncClient(
-            build_endpoints(directory, record), timeout=self._poller.remaining_s
-        ) as client:
+        async with TaskClient(build_endpoints(directory, record), timeout=self._poller.remaining_s) as client:
             if workers and not exists(directory.invitation_file):
                 await self._wait_for(client, members, Stage.SERVING)
                 await join_files.invite_workers(directory, record, client)
@@ -125,7 +123,7 @@ class Startup:
         self._result.voters, self._result.removed = self._voters, self._removed
         return self._result
 
-    async def _fetch_membership(self, client: AsyncClient, members: Sequence[NodeRecord]) -> None:
+    async def _fetch_membership(self, client: TaskClient, members: Sequence[NodeRecord]) -> None:
         """Ask the surviving members which nodes vote, and which of the failed ones were removed.
 
         The cluster record cannot tell: it is stale after an interrupted membership change, and includes learners.
@@ -148,7 +146,7 @@ class Startup:
         with suppress(WaitTimedOut):  # the failures are then reported according to the record
             await self._poller.until(poll)
 
-    async def _wait_for(self, client: AsyncClient, nodes: Sequence[NodeRecord], stage: Stage) -> None:
+    async def _wait_for(self, client: TaskClient, nodes: Sequence[NodeRecord], stage: Stage) -> None:
         record, reasons = self._record, dict[str, str]()
         grace_end_s = time.monotonic() + PARTITION_GRACE_S
 
@@ -197,7 +195,7 @@ class Startup:
         self._next_network_check_s = time.monotonic() + NETWORK_CHECK_INTERVAL_S
 
     async def _find_unready(
-        self, client: AsyncClient, nodes: Sequence[NodeRecord], *, skip_partitioned: bool
+        self, client: TaskClient, nodes: Sequence[NodeRecord], *, skip_partitioned: bool
     ) -> dict[str, str]:
         """Return the reason for each node that is not ready, optionally skipping partitioned nodes."""
         infos = await readiness.probe_nodes(client, nodes, self._poller.remaining_s)

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.text import format_flags, pluralize, sanitize
 from raftctl.cli import interrupts, output
@@ -27,7 +27,7 @@ app = CommandGroup()
 @app.command()
 async def backup(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")],
     check: Annotated[bool, typer.Option("--check", help="Verify and summarize FILE.")] = False,
     allow_missing: Annotated[

@@ -13,7 +13,7 @@ from typing import Annotated, BinaryIO
 import typer
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import DIGEST
@@ -40,7 +40,7 @@ BlobIds = Annotated[list[str], typer.Argument(metavar="BLOB", help="Blob names o
 @app.command()
 async def put(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="File to upload, or - for stdin.")],
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="Immutable blob name.")] = "",
 ) -> None:
@@ -70,7 +70,7 @@ async def put(
 @app.command()
 async def get(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     blob: BlobId,
     into: Annotated[
         str,
@@ -117,7 +117,7 @@ async def get(
 @app.command("list")
 async def list_(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     blobs: Annotated[
         list[str] | None, typer.Argument(metavar="BLOB", help="Digests or name prefixes.")
     ] = None,
@@ -145,7 +145,7 @@ async def list_(
 @app.command()
 async def name(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     blob: BlobId,
     new: Annotated[str, typer.Argument(metavar="NAME", help="The new name, for example scenes/city-3.")],
 ) -> None:
@@ -162,7 +162,7 @@ async def name(
 
 
 @app.command()
-async def remove(options: GlobalOptions, client: AsyncClient, blobs: BlobIds) -> None:
+async def remove(options: GlobalOptions, client: TaskClient, blobs: BlobIds) -> None:
     """Remove blob names, or delete unused blobs.
 
     Removing a name also deletes the blob, unless a task or another name refers to it. A large blob's disk space is
@@ -179,7 +179,7 @@ async def remove(options: GlobalOptions, client: AsyncClient, blobs: BlobIds) ->
 @app.command()
 async def verify(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     blobs: Annotated[list[str] | None, typer.Argument(metavar="BLOB", help="Names or digests.")] = None,
     all_: Annotated[bool, typer.Option("--all", help="Verify all blobs.")] = False,
 ) -> None:

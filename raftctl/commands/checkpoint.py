@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from raftctl import checkpoint, views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -60,7 +60,7 @@ def _check_in_task(options: GlobalOptions) -> bool:
 @app.command()
 async def download(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     task: Annotated[str, typer.Argument(metavar="ID", help="A task id or name, or `last`.")],
     into: Annotated[
         str,

@@ -28,7 +28,7 @@ from rich.console import Group
 from rich.text import Text
 
 import raftctl
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.text import format_size, join_names, sanitize
 from raftctl.cli import interrupts, output
@@ -85,7 +85,7 @@ app = CommandGroup()
 
 
 @app.command()
-async def doctor(options: GlobalOptions, client: AsyncClient) -> None:
+async def doctor(options: GlobalOptions, client: TaskClient) -> None:
     """Diagnose problems with this machine and the cluster.
 
     Exits with code 1 if it finds an error.
@@ -107,7 +107,7 @@ async def doctor(options: GlobalOptions, client: AsyncClient) -> None:
         raise typer.Exit(ExitCode.ERROR)
 
 
-async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Finding]:
+async def _run_checks(options: GlobalOptions, client: TaskClient) -> list[Finding]:
     findings: list[Finding] = []
     if options.target.is_local:
         with interrupts.interruptible():
@@ -444,7 +444,7 @@ def _check_slot_limits(view: ClusterView) -> Iterator[Finding]:
                 yield Finding(Code.SLOTS_LIMITED, WARNING, node.name, f"{node.name} {problem}", hint)
 
 
-async def _check_member_disks(client: AsyncClient, view: ClusterView) -> list[Finding]:
+async def _check_member_disks(client: TaskClient, view: ClusterView) -> list[Finding]:
     """Warn about the members that refuse partial files, and show how much space a purge would free."""
     findings = [
         Finding(
@@ -469,7 +469,7 @@ async def _check_member_disks(client: AsyncClient, view: ClusterView) -> list[Fi
     return findings
 
 
-async def _measure_retained_files(client: AsyncClient) -> tuple[int, list[str]]:
+async def _measure_retained_files(client: TaskClient) -> tuple[int, list[str]]:
     """Return the size of finished tasks' checkpoints and partial files, and those tasks, largest first."""
     sizes: dict[str, int] = {}  # by digest, because tasks share identical files
     task_sizes: Counter[str] = Counter()
@@ -483,7 +483,7 @@ async def _measure_retained_files(client: AsyncClient) -> tuple[int, list[str]]:
     return sum(sizes.values()), [task_id for task_id, _ in task_sizes.most_common()]
 
 
-async def _list_unavailable_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
+async def _list_unavailable_blobs(client: TaskClient, view: ClusterView) -> list[Finding]:
     """Name the unreadable and lost blobs. Only operators may list them."""
     if view.stale or not (view.status.unreadable_blobs or view.status.lost_blobs):
         return []

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog, with_target_note
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
@@ -32,7 +32,7 @@ PROBE_TIMEOUT_S = 1.0
 @app.command()
 async def kinds(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     name: Annotated[str | None, typer.Argument(metavar="NAME", help="Describe this kind in full.")] = None,
 ) -> None:
     """Describe task kinds and their arguments.
@@ -63,7 +63,7 @@ def _render_table(rows: Iterable[dict[str, Any]]) -> Any:
     return table
 
 
-async def _fetch_offers(options: GlobalOptions, client: AsyncClient) -> dict[str, list[str]] | None:
+async def _fetch_offers(options: GlobalOptions, client: TaskClient) -> dict[str, list[str]] | None:
     """Map each task kind to the nodes that offer it, or return None if the default cluster is unavailable."""
     try:
         timeout_s = options.timeout_s(PROBE_TIMEOUT_S)

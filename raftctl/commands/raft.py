@@ -7,7 +7,7 @@ import typer
 from rich.console import Group
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
@@ -23,7 +23,7 @@ app = CommandGroup(help="Show terms, logs and members; transfer leadership.")
 
 
 @app.command()
-async def status(options: GlobalOptions, client: AsyncClient) -> None:
+async def status(options: GlobalOptions, client: TaskClient) -> None:
     """Show each node's role, term and log position.
 
     Includes the membership and each follower's replication progress. --timeout defaults to 1s.
@@ -52,7 +52,7 @@ async def status(options: GlobalOptions, client: AsyncClient) -> None:
 @app.command()
 async def log(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     node: Annotated[
         str | None, typer.Argument(metavar="NODE", help="Node name or `leader`. [default: all nodes]")
     ] = None,
@@ -88,7 +88,7 @@ async def log(
 @app.command("transfer-leader")
 async def transfer_leader(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     node: Annotated[
         str | None, typer.Argument(metavar="NODE", help="The new leader. [default: most up-to-date voter]")
     ] = None,
@@ -117,7 +117,7 @@ async def transfer_leader(
 @app.command()
 async def snapshot(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     node: Annotated[str | None, typer.Argument(metavar="NODE", help="Node name. [default: leader]")] = None,
 ) -> None:
     """Take a snapshot and compact the log.
@@ -134,7 +134,7 @@ async def snapshot(
     output.emit(options, payload, [result.node], lambda: views.raft.format_snapshot(result))
 
 
-async def _resolve_member(client: AsyncClient, selector: str) -> str:
+async def _resolve_member(client: TaskClient, selector: str) -> str:
     """Resolve a selector to a node that has a Raft log. Raises CliError for a worker or an unknown node."""
     name, membership = await resolve_node(client, selector), await client.admin.members()
     # A node that is still joining, or was removed, can be queried too.
@@ -143,7 +143,7 @@ async def _resolve_member(client: AsyncClient, selector: str) -> str:
     return name
 
 
-async def _require_reachable(options: GlobalOptions, client: AsyncClient, target: str) -> None:
+async def _require_reachable(options: GlobalOptions, client: TaskClient, target: str) -> None:
     """Raise CliError if `target` is unreachable, rather than let the transfer stall for an election timeout."""
     infos, failures = await client._internal.cluster.probe_nodes(
         timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S)

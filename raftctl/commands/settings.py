@@ -11,7 +11,7 @@ from rich.console import Group
 from rich.text import Text
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.durations import format_duration, parse_duration_ms
 from raftctl.base.hints import prog
 from raftctl.cli import output
@@ -27,7 +27,7 @@ app = CommandGroup()
 @app.command()
 async def settings(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     changes: Annotated[
         list[str] | None, typer.Argument(metavar="NAME=VALUE", help="Settings to change.")
     ] = None,

@@ -6,7 +6,7 @@ import platform
 from typing import Any
 
 import raftctl
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -17,7 +17,7 @@ app = CommandGroup()
 
 
 @app.command()
-async def version(options: GlobalOptions, client: AsyncClient) -> None:
+async def version(options: GlobalOptions, client: TaskClient) -> None:
     """Show client and node versions.
 
     Examples:
@@ -42,7 +42,7 @@ async def version(options: GlobalOptions, client: AsyncClient) -> None:
     output.emit(options, payload, [raftctl.__version__], lambda: "\n".join(lines))
 
 
-async def _fetch_node_infos(options: GlobalOptions, client: AsyncClient) -> dict[str, NodeInfo]:
+async def _fetch_node_infos(options: GlobalOptions, client: TaskClient) -> dict[str, NodeInfo]:
     try:
         # The cluster view also covers workers.
         view = await client._internal.cluster.view(

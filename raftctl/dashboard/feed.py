@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Job, Principal, Task, TaskState, now_ms
 from raftctl.client.nodes import NodeInfo, RaftEvent
@@ -64,7 +64,7 @@ class Feed:
     """
 
     def __init__(
-        self, client: AsyncClient, cluster: str, node_actions: Sequence[str] = (), *, is_slow: bool = False
+        self, client: TaskClient, cluster: str, node_actions: Sequence[str] = (), *, is_slow: bool = False
     ) -> None:
         self._client = client
         self._follower = client._internal.tasks.follower

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.client.models import Status, now_ms
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import timeouts
@@ -60,7 +60,7 @@ def find_last_contacts(status: Status) -> dict[str, int]:
 
 
 async def read_logs(
-    client: AsyncClient,
+    client: TaskClient,
     nodes: Iterable[str],
     process_states: Collection[str],
     previous: Mapping[str, LogTail],

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.text import sanitize
 from raftctl.client.models import TaskState
 from raftctl.views.result_table import MAX_METRICS, build_table, parse_number, sort_rows
@@ -18,7 +18,7 @@ MAX_ROWS = 200
 Row = Mapping[str, str]
 
 
-async def read_metrics(client: AsyncClient, job: str, query: Mapping[str, str]) -> dict[str, Any]:
+async def read_metrics(client: TaskClient, job: str, query: Mapping[str, str]) -> dict[str, Any]:
     """Return the table and plot of a job's succeeded tasks. Without metrics, there are no rows.
 
     Args:

@@ -21,7 +21,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import command_prefix, prog
 from raftctl.base.text import pluralize
 from raftctl.client.models import Affected, TaskState, now_ms
@@ -59,7 +59,7 @@ class Dashboard:
 
     def __init__(
         self,
-        client: AsyncClient,
+        client: TaskClient,
         cluster: str,
         node_actions: Mapping[str, NodeAction],
         *,

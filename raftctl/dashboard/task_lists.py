@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Task, TaskState
 from raftctl.views.failure_groups import group_failures, shorten_reason
@@ -28,7 +28,7 @@ class TaskFilter(msgspec.Struct, frozen=True):
 
     Attributes:
         ids: comma-separated task ids.
-        search: see `AsyncClient.tasks`.
+        search: see `TaskClient.tasks`.
         limit: the maximum number of rows.
     """
 
@@ -51,7 +51,7 @@ def parse_filter(query: Mapping[str, str]) -> TaskFilter:
 class TaskQueries:
     """Runs the dashboard's task queries. Filtering happens in the cluster."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: TaskClient) -> None:
         self._client = client
 
     async def _find(

@@ -1,1 +1,1 @@
-"""The undocumented methods of `AsyncClient` that the CLI and the dashboard use. Start with `api`."""
+"""The undocumented methods of `TaskClient` that the CLI and the dashboard use. Start with `api`."""

@@ -1,4 +1,4 @@
-"""Reads task output with more control than `AsyncClient.logs` gives."""
+"""Reads task output with more control than `TaskClient.logs` gives."""
 
 from collections.abc import Awaitable, Callable
 

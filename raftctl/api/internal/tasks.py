@@ -51,7 +51,7 @@ class TaskOperations:
         limit: int | None,
         stale: bool,
     ) -> AsyncGenerator[Task, None]:
-        """Yield matching tasks, newest first. Unlike in `AsyncClient.tasks`, stale reads avoid the leader."""
+        """Yield matching tasks, newest first. Unlike in `TaskClient.tasks`, stale reads avoid the leader."""
         request = pb.ListTasksRequest(
             states=[wire.encode_state(state) for state in states],
             job_id=job_id,
@@ -107,7 +107,7 @@ class TaskOperations:
         on_finished: Callable[[Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
     ) -> list[Task]:
-        """Wait for the tasks of one job, or of none. Unlike `AsyncClient.wait`, report each one as it changes."""
+        """Wait for the tasks of one job, or of none. Unlike `TaskClient.wait`, report each one as it changes."""
         return await self._connection.watcher.wait_tasks(
             task_ids,
             job_id=job_id,
@@ -140,7 +140,7 @@ class TaskOperations:
         fresh: bool,
         resume: bool,
     ) -> list[Requeued]:
-        """Upload files, which may include a project, and retry these tasks and jobs. See `AsyncClient.retry`.
+        """Upload files, which may include a project, and retry these tasks and jobs. See `TaskClient.retry`.
 
         Args:
             extras, groups: those to install in a new project. If empty, the old ones stay; ``none`` clears them.

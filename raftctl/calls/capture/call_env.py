@@ -106,7 +106,7 @@ class CallEnvPacker(RuntimeEnvPacker):
         is_executor: bool = False,
         setup: InterpreterSetup | None = None,
     ) -> None:
-        super().__init__(state_dir, cluster, options, by_kind=PACKERS_BY_KIND)
+        super().__init__(state_dir, cluster, options, by_kind={"python": CallEnvPacker})
         self._is_executor = is_executor
         self._setup = setup
         self._decimal_context = NO_DECIMAL_CONTEXT
@@ -279,7 +279,3 @@ class CallEnvPacker(RuntimeEnvPacker):
         if is_open and (is_script() or threading.current_thread() is not threading.main_thread()):
             return self._decimal_context
         return dump_decimal_context()
-
-
-PACKERS_BY_KIND = {"python": CallEnvPacker}
-"""For `RuntimeEnvPacker`, so that a ``Submission("python", ...)`` also inherits this state."""

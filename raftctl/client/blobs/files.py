@@ -51,7 +51,7 @@ _DEFAULT_OPTIONS = ProjectOptions()
 
 @validate_methods()
 class FileTransfers(ABC):
-    """The file staging methods of `AsyncClient`."""
+    """The file staging methods of `TaskClient`."""
 
     def __init__(self, store: BlobStore, uploader: Uploader, collector: Collector) -> None:
         self._collector = collector

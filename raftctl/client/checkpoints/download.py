@@ -24,7 +24,7 @@ PICKLE_NAME = "checkpoint.pickle"
 async def download_checkpoint(
     store: BlobStore, read_task: Callable[[], Awaitable[Task]], directory: Path
 ) -> Checkpoint:
-    """See `AsyncClient.download_checkpoint`. `read_task` returns the task's current record."""
+    """See `TaskClient.download_checkpoint`. `read_task` returns the task's current record."""
     checkpoint = _require_checkpoint(await read_task())
     store.clean_directory(directory)
     if list_names(directory):

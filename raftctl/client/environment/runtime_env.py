@@ -14,7 +14,7 @@ import logging
 import os
 import shutil
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path
@@ -298,7 +298,7 @@ class RuntimeEnvPacker:
         state_dir: the local cluster's state directory; None for a remote cluster.
         cluster: the cluster name, passed on so that clients inside tasks can find the cluster.
         options: the user's options. `add_to_all` takes them from each submission instead.
-        by_kind: the subclasses for task kinds that inherit more.
+        by_kind: creates the packers for task kinds that inherit more.
     """
 
     def __init__(
@@ -307,7 +307,7 @@ class RuntimeEnvPacker:
         cluster: str,
         options: EnvOptions = _DEFAULTS,
         *,
-        by_kind: Mapping[str, type[RuntimeEnvPacker]] = {},
+        by_kind: Mapping[str, Callable[[Path | None, str, EnvOptions], RuntimeEnvPacker]] = {},
     ) -> None:
         self._state_dir = state_dir
         self.is_local = state_dir is not None

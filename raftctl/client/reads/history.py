@@ -53,7 +53,7 @@ class AttemptHistory(Record):
         outcomes: values of the ``AttemptOutcome`` enum in ``scheduler.proto``; 0 while running.
         job_ids: numeric job ids: 3 for j3; 0 outside a job.
         array_indexes: -1 outside a job array.
-        next_index: the log index to pass to `AsyncClient.watch` to continue this history.
+        next_index: the log index to pass to `TaskClient.watch` to continue this history.
     """
 
     task_ids: Sequence[int]

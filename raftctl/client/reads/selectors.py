@@ -57,7 +57,7 @@ AGE_WARNING_MS = 3_600_000
 
 
 class TaskReader(Protocol):
-    """The subset of `AsyncClient` that this module needs."""
+    """The subset of `TaskClient` that this module needs."""
 
     @property
     def tasks(self) -> Callable[..., AsyncGenerator[Task, None]]: ...

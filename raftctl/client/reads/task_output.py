@@ -189,7 +189,7 @@ class AttemptReader:
         window_bytes: int | None = None,
         on_interruption: Callable[[str], None] | None = None,
     ) -> AsyncGenerator[LogChunk, None]:
-        """Yield the remaining output. See `AsyncClient.logs` and `read_updates`.
+        """Yield the remaining output. See `TaskClient.logs` and `read_updates`.
 
         Raises:
             TaskNotFound, OutputLost: the attempt does not exist, or was lost and no node has its output.

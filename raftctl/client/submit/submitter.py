@@ -95,7 +95,7 @@ class TaskSubmitter:
     async def submit(
         self, submissions: Sequence[Submission], timeout: Duration | None
     ) -> list[Accepted | Exception]:
-        """See `AsyncClient.submit_many`. Dependencies must be ids, not names."""
+        """See `TaskClient.submit_many`. Dependencies must be ids, not names."""
         timeout_s = self._sender.resolve_timeout(timeout)
         messages, invalid, blobs = build_messages(submissions, self._runtime_env)
         try:

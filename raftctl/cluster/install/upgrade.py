@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Collection
 from contextlib import closing, suppress
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.cluster import readiness, ssh
 from raftctl.cluster.hosts import SshBackend
@@ -20,7 +20,7 @@ from raftd.errors import Rejected
 
 async def check(directory: ClusterDirectory, record: ClusterRecord, *, confirmed: bool) -> list[str]:
     """Apply `check_change` to a cluster, which need not be running, and return the notes for the user."""
-    async with AsyncClient(build_endpoints(directory, record)) as client:
+    async with TaskClient(build_endpoints(directory, record)) as client:
         infos = (await readiness.probe_nodes(client, record.nodes, SLOW_PROBE_TIMEOUT_S)).values()
     versions, pythons = {info.version for info in infos}, set()
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cli.command_group import CommandGroup
@@ -289,7 +289,7 @@ async def start(options: GlobalOptions, cluster_name: Name = None, wait: Wait = 
 @app.command()
 async def restart(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     cluster_name: Name = None,
     rolling: Annotated[
         bool, typer.Option("--rolling", help="Restart one node at a time, without downtime.")

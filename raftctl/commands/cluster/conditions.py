@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, progress
@@ -23,7 +23,7 @@ PROBE_TIMEOUT_S = 1.0
 
 async def wait(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     cluster_name: Name = None,
     for_: Annotated[
         str, typer.Option("--for", metavar="STATE", help="leader, healthy or idle (no tasks left).")

@@ -5,7 +5,7 @@ import os
 import sys
 from contextlib import aclosing, suppress
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.text import join_names, pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
@@ -54,7 +54,7 @@ async def _find_work(directory: ClusterDirectory, record: ClusterRecord) -> list
     if down.issuperset(node.name for node in record.members):
         return None
     with suppress(RaftdError):
-        async with AsyncClient(build_endpoints(directory, record), timeout=drains.QUORUM_TIMEOUT_S) as client:
+        async with TaskClient(build_endpoints(directory, record), timeout=drains.QUORUM_TIMEOUT_S) as client:
             await client._internal.cluster.brief_status(stale=True)  # one timeout is enough if none responds
             if record.has_quorum_without(down):
                 with suppress(Unavailable):
@@ -63,7 +63,7 @@ async def _find_work(directory: ClusterDirectory, record: ClusterRecord) -> list
     return None
 
 
-async def _describe_work(client: AsyncClient, *, stale: bool) -> list[str]:
+async def _describe_work(client: TaskClient, *, stale: bool) -> list[str]:
     status = await client._internal.cluster.brief_status(stale=stale)
     file_count = checkpoint_count = 0
     finished = [TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED]

@@ -10,7 +10,7 @@ import typer
 from msgspec.structs import replace
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.durations import format_duration, parse_duration_ms
 from raftctl.base.hints import prog
 from raftctl.cli import interrupts
@@ -123,7 +123,7 @@ def verify_backup(options: GlobalOptions, path: Path | None, *, remote: bool) ->
 
 async def invite(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     name: InvitationName,
     role: Annotated[str, typer.Option(metavar="ROLE", help="worker, submitter, viewer or operator.")],
     expires: Annotated[
@@ -191,7 +191,7 @@ async def invite(
         notify(options, f"try: {content.command(str(file))}")
 
 
-async def _describe_exposed_keys(client: AsyncClient) -> str:
+async def _describe_exposed_keys(client: TaskClient) -> str:
     """Say which members run programs or functions under the account that holds their keys, or return ""."""
     names = [
         node.name
@@ -251,7 +251,7 @@ def report_missing_addresses(options: GlobalOptions, path: Path, content: join_f
 
 async def revoke(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     name: InvitationName,
     now: Annotated[bool, typer.Option("--now", help="Lock out its workers immediately.")] = False,
 ) -> None:
@@ -292,7 +292,7 @@ async def revoke(
             notify(options, f"to cancel them: {prog()} cancel $({listing})")
 
 
-async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nodes: Collection[str]) -> None:
+async def report_node_schedules(options: GlobalOptions, client: TaskClient, nodes: Collection[str]) -> None:
     """Report schedules submitted by attempts on these nodes, which a compromised node could have planted.
 
     Call this after locking the nodes out, so that they cannot submit more.
@@ -316,7 +316,7 @@ async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nod
         notify(options, f"to cancel these schedules: {prog()} cancel {' '.join(ids)}")
 
 
-async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
+async def invitations(options: GlobalOptions, client: TaskClient) -> None:
     """List invitations that are valid or have workers.
 
     Examples:

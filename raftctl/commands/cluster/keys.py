@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog, with_target_note
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
@@ -32,7 +32,7 @@ STEP_TIMEOUT_S = 8.0
 """The per-request timeout. It must exceed the 5 s that the leader waits before reporting an unresponsive node."""
 
 
-async def rotate_key(options: GlobalOptions, client: AsyncClient) -> None:
+async def rotate_key(options: GlobalOptions, client: TaskClient) -> None:
     """Replace the secrets that a removed member still has.
 
     These are the key that signs certificates, and the cluster's token. Tasks continue to run. The command waits for all
@@ -79,7 +79,7 @@ async def rotate_key(options: GlobalOptions, client: AsyncClient) -> None:
         notify(options, f"try: {prog()} cluster update-join-file FILE...")
 
 
-def _save_certificates(options: GlobalOptions, client: AsyncClient, certificates: str) -> str:
+def _save_certificates(options: GlobalOptions, client: TaskClient, certificates: str) -> str:
     """Save certificates to the join files that no member maintains, and return those in this command's file."""
     if client.cluster:
         directory = ClusterDirectory(client.cluster)
@@ -95,7 +95,7 @@ def _save_certificates(options: GlobalOptions, client: AsyncClient, certificates
 
 async def update_join_file(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     files: Annotated[list[Path], typer.Argument(metavar="FILE", help="User or worker join files.")],
     member_address: MemberAddresses = None,
 ) -> None:

@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit
 from raftctl.cluster.launcher import Launcher
@@ -38,7 +38,7 @@ async def list_(options: GlobalOptions) -> None:
     emit(options, rows, [row["name"] for row in rows], render)
 
 
-async def info(options: GlobalOptions, client: AsyncClient, cluster_name: Name = None) -> None:
+async def info(options: GlobalOptions, client: TaskClient, cluster_name: Name = None) -> None:
     """Show a cluster's nodes, addresses and files.
 
     Examples:
@@ -97,7 +97,7 @@ async def _build_list_row(name: str) -> dict[str, Any]:
     }
 
 
-async def _collect_info(directory: ClusterDirectory, client: AsyncClient) -> dict[str, Any]:
+async def _collect_info(directory: ClusterDirectory, client: TaskClient) -> dict[str, Any]:
     record = directory.require()
     await Launcher(directory).refresh()
     options, leader = record.options, await client._internal.cluster.probe_leader()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cluster.launcher import Launcher
@@ -53,7 +53,7 @@ _URL = re.compile(
 @app.command()
 async def dashboard(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     port: Annotated[
         int | None,
         typer.Option(min=0, max=65535, help=f"Local port. [default: {DEFAULT_PORT}, or any free port]"),

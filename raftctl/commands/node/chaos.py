@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
@@ -26,7 +26,7 @@ app = CommandGroup()
 
 
 @app.command()
-async def kill(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
+async def kill(options: GlobalOptions, client: TaskClient, nodes: Nodes) -> None:
     """Kill nodes with SIGKILL; `node start` starts them again.
 
     Examples:
@@ -41,7 +41,7 @@ async def kill(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> Non
 @app.command()
 async def partition(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     groups: Annotated[list[str], typer.Argument(metavar="GROUP", help="Comma-separated nodes, like n1,n2.")],
     add: Annotated[bool, typer.Option("--add", help="Keep the existing partitions.")] = False,
     one_way: Annotated[
@@ -77,7 +77,7 @@ async def partition(
 @app.command()
 async def heal(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     nodes: Annotated[
         list[str] | None, typer.Argument(metavar="NODE", help="Reconnect only these nodes.")
     ] = None,
@@ -105,7 +105,7 @@ async def heal(
 
 async def _add_blocked_links(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     directory: ClusterDirectory,
     added: Iterable[BlockedLink],
     *,
@@ -139,7 +139,7 @@ def _read_active_blocked_links(directory: ClusterDirectory) -> list[BlockedLink]
 
 async def _report_blocked_links(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     directory: ClusterDirectory,
     previous: Collection[BlockedLink] = (),
 ) -> None:

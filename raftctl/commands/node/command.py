@@ -3,7 +3,7 @@
 from typing import Any
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
@@ -19,7 +19,7 @@ app = CommandGroup(help="List, add, remove, start, stop and drain nodes.")
 
 
 @app.command("list")
-async def list_(options: GlobalOptions, client: AsyncClient) -> None:
+async def list_(options: GlobalOptions, client: TaskClient) -> None:
     """List nodes with their role, health and process.
 
     Examples:
@@ -34,7 +34,7 @@ async def list_(options: GlobalOptions, client: AsyncClient) -> None:
 
 
 @app.command()
-async def info(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
+async def info(options: GlobalOptions, client: TaskClient, node: Node) -> None:
     """Show everything that is known about one node.
 
     Examples:
@@ -49,7 +49,7 @@ async def info(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
 
 
 async def _fetch_nodes(
-    options: GlobalOptions, client: AsyncClient, probed: str = ""
+    options: GlobalOptions, client: TaskClient, probed: str = ""
 ) -> tuple[ClusterView | None, dict[str, dict[str, Any]]]:
     """Return the cluster view (None if a local cluster is unreachable) and the node rows by name."""
     directory = ClusterDirectory(options.cluster_name()) if options.target.is_local else None

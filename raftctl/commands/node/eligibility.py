@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.hints import prog
 from raftctl.base.text import join_names, pluralize, sanitize
@@ -28,7 +28,7 @@ app = CommandGroup()
 
 
 @app.command()
-async def cordon(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
+async def cordon(options: GlobalOptions, client: TaskClient, nodes: Nodes) -> None:
     """Give nodes no new tasks; running tasks continue.
 
     Examples:
@@ -43,7 +43,7 @@ async def cordon(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
 @app.command()
 async def uncordon(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     nodes: Annotated[
         list[str] | None, typer.Argument(metavar="NODE", help="A node like n1, or leader.")
     ] = None,
@@ -79,7 +79,7 @@ async def uncordon(
 @app.command()
 async def drain(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     nodes: Nodes,
     deadline: Annotated[
         str | None, typer.Option("--deadline", metavar="5m", help="Requeue running tasks after this time.")
@@ -114,7 +114,7 @@ async def drain(
 @app.command()
 async def declare_dead(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     nodes: Annotated[list[str], typer.Argument(metavar="NODE", help="An unreachable node like n1.")],
 ) -> None:
     """Requeue the tasks of unreachable nodes immediately.
@@ -135,7 +135,7 @@ async def declare_dead(
 @app.command()
 async def label(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     node: Node,
     labels: Annotated[
         list[str], typer.Argument(metavar="K=V|K-", help="gpu=yes sets a label, gpu- removes it.")
@@ -175,7 +175,7 @@ async def label(
 
 async def wait_until_drained(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     names: Sequence[str],
     timeout_s: float,
     *,
@@ -228,7 +228,7 @@ def _describe_deadlock(blocked: Explanation, names: Sequence[str]) -> str:
     )
 
 
-async def _find_blocked_task(client: AsyncClient, status: Status, names: Sequence[str]) -> Explanation | None:
+async def _find_blocked_task(client: TaskClient, status: Status, names: Sequence[str]) -> Explanation | None:
     """If all tasks on these nodes wait for other tasks, explain a task that waits for a restart or drain, if any."""
     if any(row.slots_free < row.slots for row in status.nodes if row.name in names):
         return None  # a waiting task would have released its slot

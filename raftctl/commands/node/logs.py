@@ -9,7 +9,7 @@ from typing import Annotated, BinaryIO
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import show_log
@@ -24,7 +24,7 @@ app = CommandGroup()
 @app.command()
 async def logs(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     node: Node,
     follow: Annotated[bool, typer.Option("-f", "--follow", help="Stream new lines until Ctrl-C.")] = False,
     lines: Annotated[

@@ -17,7 +17,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.text import format_flags
 from raftctl.cli import output
@@ -61,7 +61,7 @@ app = CommandGroup()
 @app.command()
 async def add(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     name: Annotated[
         str | None, typer.Argument(metavar="NAME", help="Node name. [default: the next number, like n4]")
     ] = None,
@@ -91,7 +91,7 @@ async def add(
 @app.command()
 async def replace(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     old: Annotated[str, typer.Argument(metavar="OLD", help="Node to remove, or 'leader'.")],
     new: Annotated[str | None, typer.Argument(metavar="NEW", help="New node name.")] = None,
     advertise: Address = None,
@@ -117,7 +117,7 @@ async def replace(
 
 
 @app.command()
-async def promote(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
+async def promote(options: GlobalOptions, client: TaskClient, node: Node) -> None:
     """Make a learner a voter when it has caught up.
 
     Examples:
@@ -139,7 +139,7 @@ async def promote(options: GlobalOptions, client: AsyncClient, node: Node) -> No
 @app.command()
 async def remove(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     node: Node,
     force: Annotated[
         bool,
@@ -208,7 +208,7 @@ async def remove(
         await report_node_schedules(options, client, (name,))
 
 
-async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller, name: str) -> None:
+async def _lock_out(options: GlobalOptions, client: TaskClient, poller: Poller, name: str) -> None:
     """Lock out a worker and print how to revoke its invitation."""
     invitations = await client.admin.invitations(timeout=poller.remaining_s)
     invitation = next((entry.name for entry in invitations if name in entry.workers), "NAME")
@@ -241,7 +241,7 @@ def _check_new_node(options: GlobalOptions, name: str | None, advertise: str | N
 
 async def _add_member(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     name: str,
     advertise: str | None,
     *,
@@ -326,7 +326,7 @@ def _find_old_address(members: Membership, name: str) -> str | None:
 
 async def _release_name(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     command: str,
     name: str,
     address: str,
@@ -374,7 +374,7 @@ async def _release_name(
 
 
 async def _resolve_replaced(
-    client: AsyncClient, members: Membership, local_nodes: Mapping[str, NodeRecord], selector: str, new: str
+    client: TaskClient, members: Membership, local_nodes: Mapping[str, NodeRecord], selector: str, new: str
 ) -> str:
     """Return the member that `new` will replace, or "" if an earlier command completed the replacement."""
     for node in local_nodes.values():
@@ -388,7 +388,7 @@ async def _resolve_replaced(
     return old
 
 
-async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) -> None:
+async def _add_worker(options: GlobalOptions, client: TaskClient, name: str) -> None:
     """Add a worker and wait until it can run tasks. If `name` is empty, the launcher generates one."""
     started_s, local_nodes = time.monotonic(), _read_local_nodes(options)
     membership.check_name_is_free(await client.admin.members(), name)

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cluster.membership import LEADER, PROBE_TIMEOUT_S, resolve_nodes
@@ -18,7 +18,7 @@ Nodes = Annotated[list[str], typer.Argument(metavar="NODE", help="A node like n1
 
 
 async def resolve_local_nodes(
-    options: GlobalOptions, client: AsyncClient, record: ClusterRecord, selectors: Sequence[str]
+    options: GlobalOptions, client: TaskClient, record: ClusterRecord, selectors: Sequence[str]
 ) -> list[str]:
     """Resolve selectors to a local cluster's node names. Raises CliError (exit code 3) for an unknown node."""
     names = await resolve_nodes(client, selectors, options.timeout_s(PROBE_TIMEOUT_S))
@@ -26,7 +26,7 @@ async def resolve_local_nodes(
 
 
 async def resolve_local_node(
-    options: GlobalOptions, client: AsyncClient, record: ClusterRecord, selector: str
+    options: GlobalOptions, client: TaskClient, record: ClusterRecord, selector: str
 ) -> str:
     """Resolve a selector to a single local node. Raises UsageError if it matches several."""
     names = await resolve_local_nodes(options, client, record, [selector])

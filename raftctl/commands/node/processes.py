@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -23,7 +23,7 @@ app = CommandGroup()
 
 
 @app.command()
-async def start(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
+async def start(options: GlobalOptions, client: TaskClient, nodes: Nodes) -> None:
     """Start nodes that are down, and resume frozen ones.
 
     Examples:
@@ -37,7 +37,7 @@ async def start(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> No
 
 
 @app.command()
-async def stop(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
+async def stop(options: GlobalOptions, client: TaskClient, nodes: Nodes) -> None:
     """Stop nodes with SIGTERM; `node start` starts them again.
 
     Running tasks get their --grace. To end the wait, press Ctrl-C and repeat the command.
@@ -54,7 +54,7 @@ async def stop(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> Non
 @app.command()
 async def restart(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     nodes: Nodes,
     drain: Annotated[bool, typer.Option("--drain", help="Wait for running tasks without a limit.")] = False,
     now: Annotated[bool, typer.Option("--now", help="Interrupt running tasks, which are requeued.")] = False,
@@ -81,7 +81,7 @@ async def restart(
 
 
 @app.command()
-async def freeze(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
+async def freeze(options: GlobalOptions, client: TaskClient, nodes: Nodes) -> None:
     """Freeze nodes with SIGSTOP; `node thaw` continues them.
 
     Examples:
@@ -101,7 +101,7 @@ async def freeze(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
 
 
 @app.command()
-async def thaw(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
+async def thaw(options: GlobalOptions, client: TaskClient, nodes: Nodes) -> None:
     """Resume frozen nodes with SIGCONT.
 
     Examples:

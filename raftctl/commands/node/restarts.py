@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.durations import format_duration
 from raftctl.base.text import join_names, pluralize
 from raftctl.cli import output
@@ -49,7 +49,7 @@ class RestartPolicy:
     """
 
     options: GlobalOptions
-    client: AsyncClient
+    client: TaskClient
     directory: ClusterDirectory
     drain: bool = False
     now: bool = False

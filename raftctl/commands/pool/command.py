@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.hints import prog
 from raftctl.cli.command_group import CommandGroup
@@ -36,7 +36,7 @@ def _option(name: str, metavar: str, help: str, **limits: Any) -> Any:
 @app.command()
 async def pool(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     system: Annotated[str, typer.Argument(metavar="slurm|kubernetes", help="Resource manager.")],
     name: Annotated[str, typer.Argument(metavar="NAME", help="Pool name; Slurm jobs are named raft-NAME.")],
     engine_options: Annotated[

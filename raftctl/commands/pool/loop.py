@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.durations import format_duration, format_time
 from raftctl.base.text import pluralize
 from raftctl.cli import output
@@ -38,7 +38,7 @@ class PoolLoop:
     def __init__(
         self,
         options: GlobalOptions,
-        client: AsyncClient,
+        client: TaskClient,
         engine_client: EngineClient,
         spec: WorkerSpec,
         max_size: int,

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.durations import format_duration
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_selector
@@ -89,7 +89,7 @@ Assemble = Annotated[
 @app.command()
 async def render(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     scene: Scene = None,
     width: Width = None,
     height: Height = None,
@@ -284,7 +284,7 @@ def _default_name(scene: Path) -> str:
 
 
 async def _submit(
-    options: GlobalOptions, client: AsyncClient, submission: Submission, *, detach: bool
+    options: GlobalOptions, client: TaskClient, submission: Submission, *, detach: bool
 ) -> Accepted:
     [job] = await send(options, client, submission, show_ids=detach)
     if detach:
@@ -298,7 +298,7 @@ def _suggest_result(job: Accepted, file: Path) -> str:
 
 
 async def _finish_render(
-    options: GlobalOptions, client: AsyncClient, job: Accepted, frame: FrameSpec, file: Path, start_s: float
+    options: GlobalOptions, client: TaskClient, job: Accepted, frame: FrameSpec, file: Path, start_s: float
 ) -> dict[str, Any]:
     """Wait for the tiles, write the image to `file`, and return the summary for ``-o json``."""
     title = f"{job.job_id} (continued)" if job.duplicate else job.job_id
@@ -335,7 +335,7 @@ async def _finish_render(
 
 
 async def _collect_tiles(
-    options: GlobalOptions, client: AsyncClient, job: Accepted, frame: FrameSpec
+    options: GlobalOptions, client: TaskClient, job: Accepted, frame: FrameSpec
 ) -> tuple[Sequence[Task], list[Tile]]:
     """Wait for the job, with a preview if possible, and return its tasks and their tiles.
 
@@ -382,7 +382,7 @@ async def _collect_tiles(
     return tasks, tiles
 
 
-async def _cancel_remaining(client: AsyncClient, job_id: str) -> None:
+async def _cancel_remaining(client: TaskClient, job_id: str) -> None:
     try:
         await client.cancel(job_id, missing_ok=True)
     except Unavailable as error:

@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.client.models import Task
 from raftctl.errors import CliError, UsageError
 from raftd.base.extras import install_hint
@@ -73,7 +73,7 @@ class Image:
     pixels: bytes
 
 
-async def fetch_tile(client: AsyncClient, task: Task) -> Tile:
+async def fetch_tile(client: TaskClient, task: Task) -> Tile:
     """Download and decode a successful task's tile. Raises like `read_tile`."""
     if task.result is not None and task.result.blob is not None:
         data = await client.blobs.get(task.result.blob.digest, timeout=FETCH_TIMEOUT_S)

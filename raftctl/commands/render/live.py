@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
@@ -26,7 +26,7 @@ POLL_TIMEOUT_S = 2.0
 
 @asynccontextmanager
 async def show_preview(
-    options: GlobalOptions, client: AsyncClient, job_id: str, preview: Preview
+    options: GlobalOptions, client: TaskClient, job_id: str, preview: Preview
 ) -> AsyncIterator[None]:
     """Display the preview during the block, if stderr is a terminal. On success, leave the image on the screen."""
     with output.live_line(options) as show:
@@ -39,7 +39,7 @@ async def show_preview(
     output.make_console(stderr=True).print(preview.render_result())
 
 
-async def _poll_health(client: AsyncClient, preview: Preview) -> None:
+async def _poll_health(client: TaskClient, preview: Preview) -> None:
     start_s = time.monotonic()
     while True:
         try:

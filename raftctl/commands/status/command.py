@@ -8,7 +8,7 @@ import typer
 from msgspec.structs import replace
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.blocked_ports import check_ports
@@ -32,7 +32,7 @@ app = CommandGroup()
 @app.command()
 async def status(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     watch: Annotated[
         bool,
         typer.Option("--watch", "-w", help="Interactive view (? lists keys). If piped, like events -f."),
@@ -76,7 +76,7 @@ async def status(
         raise typer.Exit(ExitCode.DEGRADED)
 
 
-async def _print_status(options: GlobalOptions, client: AsyncClient, view: ClusterView) -> None:
+async def _print_status(options: GlobalOptions, client: TaskClient, view: ClusterView) -> None:
     name, details = client._internal.endpoints.heading, views.status.Details()
     if not options.for_scripts and not options.quiet:
         details = await read_details(client, view.status, details)
@@ -93,7 +93,7 @@ async def _print_status(options: GlobalOptions, client: AsyncClient, view: Clust
 
 
 async def _print_and_follow(
-    options: GlobalOptions, client: AsyncClient, fetch: Callable[[], Awaitable[ClusterView]]
+    options: GlobalOptions, client: TaskClient, fetch: Callable[[], Awaitable[ClusterView]]
 ) -> None:
     """Print the status as soon as any node responds, and then every later event."""
     has_warned = False

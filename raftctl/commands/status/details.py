@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.client.models import Explanation, Job, Principal, Status, now_ms
 from raftctl.views.status import Details, count_standalone
 from raftd.errors import NotFound, Unavailable
@@ -17,7 +17,7 @@ MAX_EXPLAINED = 10
 MAX_RUNNING = 1_000
 
 
-async def read_details(client: AsyncClient, status: Status, previous: Details) -> Details:
+async def read_details(client: TaskClient, status: Status, previous: Details) -> Details:
     """Fetch the details for a status. Falls back to `previous` during an outage, which the next status reports."""
     if status.read.stale:
         return previous
@@ -48,7 +48,7 @@ async def read_details(client: AsyncClient, status: Status, previous: Details) -
         return previous
 
 
-async def read_recent_jobs(client: AsyncClient, status: Status) -> dict[str, Job]:
+async def read_recent_jobs(client: TaskClient, status: Status) -> dict[str, Job]:
     """Fetch the finished jobs of a status's recent tasks. If one cannot be read, *Recent* shows its newest task."""
     job_ids = {task.job_id for task in status.recent if task.job_id} - {row.job_id for row in status.jobs}
     jobs = []
@@ -60,7 +60,7 @@ async def read_recent_jobs(client: AsyncClient, status: Status) -> dict[str, Job
     return {job.job_id: job for job in jobs if job.finished == job.total}
 
 
-async def _sample_pending(client: AsyncClient, status: Status, job_id: str) -> list[str]:
+async def _sample_pending(client: TaskClient, status: Status, job_id: str) -> list[str]:
     """Return one pending task id from a job or, if `job_id` is empty, a few standalone ones."""
     task_ids = [task.task_id for task in status.next_pending if (task.job_id or "") == job_id]
     count = 1 if job_id else min(count_standalone(status) or 1, MAX_EXPLAINED)

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
@@ -35,7 +35,7 @@ def warn_about_gaps(options: GlobalOptions, update: RaftUpdate, events: Sequence
 
 
 def watch_raft(
-    options: GlobalOptions, client: AsyncClient, *, follow: bool
+    options: GlobalOptions, client: TaskClient, *, follow: bool
 ) -> aclosing[AsyncGenerator[RaftUpdate, None]]:
     """Open a stream of all nodes' Raft events. Its first update contains the past ones."""
     timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
@@ -62,7 +62,7 @@ class EventPrinter:
     def __init__(
         self,
         options: GlobalOptions,
-        client: AsyncClient,
+        client: TaskClient,
         ids: Sequence[str] = (),
         tail: int | None = None,
         *,

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -27,7 +27,7 @@ app = CommandGroup()
 @app.command()
 async def events(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new events until Ctrl-C.")] = False,
     from_index: Annotated[
         int | None,
@@ -83,7 +83,7 @@ async def events(
 
 
 async def _show_raft_events(
-    options: GlobalOptions, client: AsyncClient, tail: int | None, *, follow: bool
+    options: GlobalOptions, client: TaskClient, tail: int | None, *, follow: bool
 ) -> None:
     async with watch_raft(options, client, follow=follow) as updates:
         initial = await anext(updates)

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.client.models import Task
@@ -42,7 +42,7 @@ class Interaction:
     """
 
     def __init__(
-        self, client: AsyncClient, target: Target, group: asyncio.TaskGroup, on_change: Callable[[], None]
+        self, client: TaskClient, target: Target, group: asyncio.TaskGroup, on_change: Callable[[], None]
     ) -> None:
         self.state = UiState()
         self.access = Access()

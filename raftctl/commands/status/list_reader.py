@@ -3,7 +3,7 @@
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.client.models import Job, Task, TaskState
 from raftctl.views.bindings import Kind, Row
 from raftctl.views.task_list import FAILURES, PENDING, TaskList, count_states, make_row, rank_state
@@ -15,7 +15,7 @@ WINDOW_ROWS = 100
 class ListReader:
     """Reads the list that `source` opens, which is ordered by state and then by id."""
 
-    def __init__(self, client: AsyncClient, source: Row, *, stale: bool = False) -> None:
+    def __init__(self, client: TaskClient, source: Row, *, stale: bool = False) -> None:
         self._client = client
         self._source = source
         self._job_id = source.id if source.kind is Kind.JOB else ""

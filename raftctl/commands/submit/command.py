@@ -6,7 +6,7 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, resolve_options
@@ -85,7 +85,7 @@ def _reject_program_options(options: GlobalOptions, argv: list[str]) -> None:
 @with_task_options
 async def submit(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     kind: Kind = "",
     args: Args = None,
     *,
@@ -128,7 +128,7 @@ async def submit(
 
 
 async def _submit_file(
-    options: GlobalOptions, client: AsyncClient, path: str, request_id: str, *, wait: bool
+    options: GlobalOptions, client: TaskClient, path: str, request_id: str, *, wait: bool
 ) -> None:
     """Submit the tasks or task graph in a file.
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
 from raftctl.api.internal.selectors import DependencyResolver
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import sanitize
@@ -59,7 +59,7 @@ _MAX_LISTED_SOURCES = 10
 
 
 async def attach_files(
-    options: GlobalOptions, client: AsyncClient, submission: Submission, local: LocalFiles
+    options: GlobalOptions, client: TaskClient, submission: Submission, local: LocalFiles
 ) -> Submission:
     """Return the submission with its dependencies resolved, and ``--in``, ``--stdin`` and ``--project`` uploaded.
 
@@ -135,7 +135,7 @@ def _list_project(project: str | None, options: ProjectOptions) -> Container[str
     return () if project is None else list_project_files(Path(project), options).files
 
 
-async def _warn_failed_sources(options: GlobalOptions, client: AsyncClient, submission: Submission) -> None:
+async def _warn_failed_sources(options: GlobalOptions, client: TaskClient, submission: Submission) -> None:
     """Explain how to continue if ``--in JOB:FILES`` names a job with failed or cancelled tasks."""
     paired = {dependency.id for dependency in submission.after if dependency.condition is Condition.EACH}
     for text in submission.inputs:

@@ -1,6 +1,6 @@
 """The target of a suggested ``raftctl retry``."""
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.identifiers import is_job
 from raftctl.client.models import Task
 
@@ -8,7 +8,7 @@ _MAX_DEPTH = 100
 """Each step along a dependency chain is an RPC."""
 
 
-async def find_retry_target(client: AsyncClient, ident: str) -> str:
+async def find_retry_target(client: TaskClient, ident: str) -> str:
     """Return a task or job, or the upstream work whose failure cancelled it. Only a retry of that requeues both."""
     target = current = ident
     for _ in range(_MAX_DEPTH):
@@ -20,7 +20,7 @@ async def find_retry_target(client: AsyncClient, ident: str) -> str:
     return target
 
 
-async def _find_unsuccessful(client: AsyncClient, ident: str) -> Task | None:
+async def _find_unsuccessful(client: TaskClient, ident: str) -> Task | None:
     job, ids = (ident, None) if is_job(ident) else ("", ident)
     tasks = client.tasks(job=job, ids=ids, states=("failed", "cancelled"), limit=1, missing_ok=True)
     return next(iter([task async for task in tasks]), None)

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.cli.command_group import CommandGroup
@@ -98,7 +98,7 @@ class RunCommand(TaskCommand):
 @with_task_options
 async def run(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     program: Program = "",
     args: Args = None,
     *,
@@ -195,7 +195,7 @@ def _print_commands(options: GlobalOptions, submission: Submission, line: str) -
 
 async def _build_program_submission(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     fields: dict[str, Any],
     files: LocalFiles,
     program: str,

@@ -9,7 +9,7 @@ import sys
 import typer
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.durations import format_duration
 from raftctl.base.hints import prog
 from raftctl.cli import output
@@ -47,7 +47,7 @@ class AttachedProgram:
     SIGHUP detach, leaving the program running.
     """
 
-    def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
+    def __init__(self, options: GlobalOptions, client: TaskClient) -> None:
         self._options = options
         self._client = client
         self._interrupt_count = 0

@@ -5,7 +5,7 @@ import asyncio
 from msgspec.structs import replace
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cli import output
@@ -27,7 +27,7 @@ Workload = Submission | Graph | list[Submission]
 
 
 async def submit_detached(
-    options: GlobalOptions, client: AsyncClient, workload: Workload, request_id: str = ""
+    options: GlobalOptions, client: TaskClient, workload: Workload, request_id: str = ""
 ) -> tuple[list[str], bool]:
     """Call `send`, and warn about tasks that cannot start. Return the ids, and whether one was reported cancelled."""
     accepted = await send(options, client, workload, request_id)
@@ -40,7 +40,7 @@ async def submit_detached(
 
 async def submit_and_wait(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     workload: Workload,
     request_id: str = "",
     *,
@@ -81,7 +81,7 @@ async def submit_and_wait(
     exit_if_failed(finished)
 
 
-def prepare_for_wait(client: AsyncClient, submission: Submission, *, follow: bool) -> Submission:
+def prepare_for_wait(client: TaskClient, submission: Submission, *, follow: bool) -> Submission:
     """Adjust a submission that this command will wait for and, with `follow`, stream output from.
 
     Nested submissions get a higher priority, which keeps the number of blocked parent tasks low.
@@ -101,7 +101,7 @@ def _reject_schedules(*submissions: Submission) -> None:
 
 async def send(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     workload: Workload,
     request_id: str = "",
     *,

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.submission import Submission, get_array
 from raftctl.client.submit.request_ids import new_request_id
@@ -24,7 +24,7 @@ _MAX_TASKS = 10_000_000
 
 async def build_submission(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     fields: Mapping[str, Any],
     files: LocalFiles,
     kind: str,

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.submission import Submission
 from raftctl.discovery.defaults import task_defaults
@@ -15,7 +15,7 @@ from raftd.errors import InvalidRequest
 class UserDefaults:
     """The task defaults that ``config.toml`` defines for the target cluster."""
 
-    def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
+    def __init__(self, options: GlobalOptions, client: TaskClient) -> None:
         self._client = client
         if options.target.is_local:
             self._defaults = task_defaults(options.cluster_name(), "")

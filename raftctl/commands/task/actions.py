@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import ALL, LAST, is_job
 from raftctl.cli import output
@@ -52,7 +52,7 @@ app = CommandGroup()
 
 
 @app.command()
-async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
+async def wait(options: GlobalOptions, client: TaskClient, ids: Ids) -> None:
     """Wait for tasks and jobs to finish.
 
     Exits with code 5 if a task fails or is cancelled, and with 124 after --timeout. 3 means t3, but j3 in `job wait`.
@@ -68,7 +68,7 @@ async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
 @app.command()
 async def result(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     ids: Ids,
     into: Annotated[
         str,
@@ -159,7 +159,7 @@ def _check_result_options(options: GlobalOptions, *, into: str, partial: bool, t
 @app.command()
 async def retry(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     ids: Ids,
     mem: Annotated[str, typer.Option("--mem", metavar="8G", help="Override the memory request.")] = "",
     run_timeout: Annotated[
@@ -259,7 +259,7 @@ def _check_replacement(path: str) -> None:
 @app.command()
 async def logs(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     ids: OptionalIds = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream until the tasks finish.")] = False,
     attempt: Annotated[
@@ -298,7 +298,7 @@ async def logs(
 @app.command()
 async def cancel(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     ids: OptionalIds = None,
     mine: Annotated[bool, typer.Option("--mine", "--all", help="Cancel everything that you own.")] = False,
     all_owners: Annotated[bool, typer.Option("--all-owners", help="Cancel every owner's tasks.")] = False,
@@ -333,7 +333,7 @@ async def cancel(
 
 
 @app.command()
-async def pause(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
+async def pause(options: GlobalOptions, client: TaskClient, ids: Ids) -> None:
     """Hold pending tasks until `raftctl resume`.
 
     This takes effect within a moment. Running tasks continue. A paused schedule skips its runs.
@@ -345,7 +345,7 @@ async def pause(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
 
 
 @app.command()
-async def resume(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
+async def resume(options: GlobalOptions, client: TaskClient, ids: Ids) -> None:
     """Resume paused tasks, jobs and schedules.
 
     Examples:

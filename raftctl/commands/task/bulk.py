@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
 from raftctl.base.text import join_names, pluralize, sanitize
@@ -22,7 +22,7 @@ _SAMPLE_SIZE = 500  # tasks per read
 _MAX_LISTED_UPLOADS = 10
 
 
-async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners: bool) -> None:
+async def cancel_all(options: GlobalOptions, client: TaskClient, *, all_owners: bool) -> None:
     """Cancel the caller's unfinished tasks and jobs, or everyone's with `all_owners`."""
     caller = await client.whoami()
     if all_owners and caller.role != "operator":
@@ -155,7 +155,7 @@ def _format_requeued(reply: Requeued) -> str:
 
 
 async def sample_retry_targets(
-    client: AsyncClient, ids: Sequence[str], *, has_files: bool
+    client: TaskClient, ids: Sequence[str], *, has_files: bool
 ) -> dict[str, list[Task]]:
     """Return some of the tasks that a retry would requeue, by task or job id.
 

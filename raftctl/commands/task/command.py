@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
@@ -31,7 +31,7 @@ Stale = Annotated[bool, typer.Option("--stale", help="Read from any node; may be
 @app.command("list")
 async def list_(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     ids: OptionalIds = None,
     state: Annotated[
         list[str] | None,
@@ -99,7 +99,7 @@ def _parse_states(values: list[str] | None) -> list[TaskState]:
 
 
 @app.command()
-async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Stale = False) -> None:
+async def info(options: GlobalOptions, client: TaskClient, ids: Ids, stale: Stale = False) -> None:
     """Show tasks with their attempts and results.
 
     Examples:
@@ -121,7 +121,7 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Sta
 
 
 @app.command()
-async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Stale = False) -> None:
+async def explain(options: GlobalOptions, client: TaskClient, ids: Ids, stale: Stale = False) -> None:
     """Explain why tasks are pending, and which nodes could run them.
 
     For a job, print each reason once, with a task count.
@@ -152,7 +152,7 @@ async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: 
 @app.command()
 async def purge(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     ids: OptionalIds = None,
     older_than: Annotated[
         str | None, typer.Option("--older-than", metavar="1h", help="Minimum time since finishing.")
@@ -191,7 +191,7 @@ async def purge(
 
 
 @app.command()
-async def stack(options: GlobalOptions, client: AsyncClient, ids: OptionalIds = None) -> None:
+async def stack(options: GlobalOptions, client: TaskClient, ids: OptionalIds = None) -> None:
     """Print the Python stacks of running calls.
 
     The calls keep running. ID defaults to all your running calls.
@@ -223,7 +223,7 @@ async def stack(options: GlobalOptions, client: AsyncClient, ids: OptionalIds = 
 @app.command(context_settings={"ignore_unknown_options": True})  # a negative N looks like an option
 async def priority(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     ids: Ids,
     number: Annotated[int, typer.Argument(metavar="N", help="Tasks with a higher priority start first.")],
 ) -> None:

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 import typer
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
@@ -26,7 +26,7 @@ Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Jobs: j3, j3-j5, j
 @app.command("list")
 async def list_(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     unfinished: Annotated[bool, typer.Option("--unfinished", help="Only unfinished jobs.")] = False,
     owner: Owner = "",
     mine: Mine = False,
@@ -49,7 +49,7 @@ async def list_(
 
 
 @app.command()
-async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
+async def info(options: GlobalOptions, client: TaskClient, ids: Ids) -> None:
     """Show job progress, failure reasons and where the time went.
 
     A task id selects its job.
@@ -77,7 +77,7 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     output.emit(options, output.unwrap_single(documents), targets, lambda: views.tasks.stack(details))
 
 
-async def _sample_tasks(client: AsyncClient, job: Job) -> list[Task]:
+async def _sample_tasks(client: TaskClient, job: Job) -> list[Task]:
     """Read a job's first retained tasks. For a large job, include running ones, which may be stragglers."""
     tasks = {}
     if job.running and job.total > _SAMPLE_SIZE:

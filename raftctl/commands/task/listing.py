@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.csv_cells import format_cell
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
@@ -29,7 +29,7 @@ Owner = Annotated[str, typer.Option("--owner", metavar="NAME", help="Filter by o
 Mine = Annotated[bool, typer.Option("--mine", help="Only your own.")]
 
 
-async def resolve_owner(client: AsyncClient, owner: str, *, mine: bool) -> str:
+async def resolve_owner(client: TaskClient, owner: str, *, mine: bool) -> str:
     """Return the owner filter for ``--owner`` or ``--mine``. An empty string matches everyone."""
     if owner and mine:
         raise UsageError("--mine cannot be used with --owner", "omit one of them")
@@ -42,9 +42,9 @@ class TaskQuery:
 
     Attributes:
         ids: task and job ids. A job selects its tasks.
-        name, search, max_age_ms: passed to `AsyncClient.tasks`, `name` as `name_pattern`.
+        name, search, max_age_ms: passed to `TaskClient.tasks`, `name` as `name_pattern`.
         stale: whether to allow stale reads from any node.
-        with_unmaterialized, uncollected: see `AsyncClient.tasks`.
+        with_unmaterialized, uncollected: see `TaskClient.tasks`.
     """
 
     ids: Sequence[str]
@@ -57,7 +57,7 @@ class TaskQuery:
     with_unmaterialized: bool = False
     uncollected: bool = False
 
-    async def tasks(self, client: AsyncClient, limit: int | None) -> AsyncIterator[Task]:
+    async def tasks(self, client: TaskClient, limit: int | None) -> AsyncIterator[Task]:
         """Yield the matching tasks, oldest first. `limit` restricts them to the newest ones."""
         if limit is None and len(self.ids) <= 1:  # stream, since the result may not fit in memory
             async for task in self._fetch(client, self.ids[0] if self.ids else "", None):
@@ -71,7 +71,7 @@ class TaskQuery:
         for task_id in sorted(tasks_by_id)[-(limit or len(tasks_by_id)) :]:
             yield tasks_by_id[task_id]
 
-    async def _fetch(self, client: AsyncClient, ident: str, limit: int | None) -> AsyncIterator[Task]:
+    async def _fetch(self, client: TaskClient, ident: str, limit: int | None) -> AsyncIterator[Task]:
         """Yield the matches for one task or job id, or across all tasks if `ident` is empty."""
         is_task = bool(ident) and not is_job(ident)
         if is_task:
@@ -102,7 +102,7 @@ class TaskQuery:
                 yield task
 
 
-async def export_tasks(options: GlobalOptions, client: AsyncClient, query: TaskQuery) -> None:
+async def export_tasks(options: GlobalOptions, client: TaskClient, query: TaskQuery) -> None:
     """Print all matching tasks as CSV, which users resubmit. Then raise TaskNotFound if a job's rows are incomplete."""
     is_filtered = query.name or query.search or query.owner or query.max_age_ms is not None
     job_ids = () if is_filtered else filter(is_job, query.ids)
@@ -163,7 +163,7 @@ def print_csv(rows: Sequence[dict[str, object]], columns: Iterable[str]) -> None
         output.write_output("".join(lines).encode(errors="surrogateescape"))
 
 
-async def print_task_table(options: GlobalOptions, client: AsyncClient, query: TaskQuery, limit: int) -> None:
+async def print_task_table(options: GlobalOptions, client: TaskClient, query: TaskQuery, limit: int) -> None:
     """Print a table of the newest tasks, with a note if it is truncated."""
     matches = [task async for task in query.tasks(client, limit + 1)]
     if not matches:

@@ -13,11 +13,10 @@ from itertools import groupby
 from pathlib import Path
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
-from raftctl.calls.serialization.pickling import load_plain
 from raftctl.cli import interrupts, output
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.transfers import show_transfers
@@ -50,7 +49,7 @@ def wants_image(tasks: Sequence[Task], file: Path) -> bool:
 
 
 async def print_results(
-    options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task], *, tag: bool
+    options: GlobalOptions, client: TaskClient, tasks: Sequence[Task], *, tag: bool
 ) -> None:
     """Print finished tasks' results, or write a single result to the ``-o`` file.
 
@@ -103,7 +102,7 @@ async def print_results(
     _raise_if_failed(tasks, _NO_RESULT)
 
 
-def _collect(options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task]) -> None:
+def _collect(options: GlobalOptions, client: TaskClient, tasks: Sequence[Task]) -> None:
     """Collect the tasks whose results were printed, unless the last of them cannot be written."""
     if options.format is OutputFormat.NAME:  # only their ids were
         return
@@ -142,7 +141,7 @@ def _draw_tiles(options: GlobalOptions, tasks: Sequence[Task], tiles: Sequence[i
         output.notify(options, _format_caption(tasks[0], tiles[0]))
 
 
-async def _read_result(client: AsyncClient, task: Task) -> bytes | DataLost:
+async def _read_result(client: TaskClient, task: Task) -> bytes | DataLost:
     try:
         return await client.result(task)
     except DataLost as error:
@@ -150,7 +149,7 @@ async def _read_result(client: AsyncClient, task: Task) -> bytes | DataLost:
 
 
 async def print_table(
-    options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], tasks: Sequence[Task]
+    options: GlobalOptions, client: TaskClient, task_ids: Sequence[str], tasks: Sequence[Task]
 ) -> None:
     """Print a CSV row per id, even if it has no record among `tasks`. Then raise like `print_results`."""
     table, read = build_table(tasks), partial(_read_result, client)
@@ -225,7 +224,7 @@ def _format_caption(task: Task, tile: image.Tile) -> str:
 
 
 async def save_image(
-    options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task], total: int, file: Path
+    options: GlobalOptions, client: TaskClient, tasks: Sequence[Task], total: int, file: Path
 ) -> None:
     """Assemble the tiles of `total` tasks, of which `tasks` still have a record. Write nothing if any is missing."""
     image.check_output(file)
@@ -258,6 +257,8 @@ def _write_result(task: Task, content: bytes, file: Path) -> None:
 
 def _print_result(task: Task, content: bytes) -> None:
     if sys.stdout.isatty() and content.startswith(pickle.PROTO):
+        from raftctl.calls.serialization.pickling import load_plain  # lazy: only calls need it
+
         # Show a Python return value as its repr. Pipes and files receive the raw pickle.
         try:
             output.write_data(sanitize(repr(load_plain(content))) + "\n")
@@ -276,7 +277,7 @@ def _print_result(task: Task, content: bytes) -> None:
 
 
 async def save_outputs(
-    options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task], into: str, *, with_partial: bool
+    options: GlobalOptions, client: TaskClient, tasks: Sequence[Task], into: str, *, with_partial: bool
 ) -> None:
     """Download successful tasks' output files, and optionally failed tasks' partial files. See `Downloader` for `into`.
 

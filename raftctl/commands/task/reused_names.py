@@ -3,7 +3,7 @@
 from collections.abc import Hashable
 from contextlib import aclosing, suppress
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import sanitize
@@ -15,13 +15,13 @@ MAX_COMPARED_TASKS = 10_000
 """Beyond this many older tasks, name the selected job without comparing them."""
 
 
-async def report_reused_name(client: AsyncClient, resolution: Resolution) -> None:
+async def report_reused_name(client: TaskClient, resolution: Resolution) -> None:
     """Say which submission a name selected, if that omits results. Unlike a note, this is printed with ``-q``."""
     with suppress(IncompatibleVersion):  # during a rolling upgrade, an old node cannot filter jobs by name
         await _compare_jobs(client, resolution)
 
 
-async def _compare_jobs(client: AsyncClient, resolution: Resolution) -> None:
+async def _compare_jobs(client: TaskClient, resolution: Resolution) -> None:
     newest, name = resolution.newest, resolution.name
     jobs = client.jobs(name=name, owner=resolution.owner, newest_first=True)
     budget, selected = MAX_COMPARED_TASKS, None
@@ -42,7 +42,7 @@ async def _compare_jobs(client: AsyncClient, resolution: Resolution) -> None:
             return
 
 
-async def _list_keys(client: AsyncClient, job_id: str) -> set[Hashable]:
+async def _list_keys(client: TaskClient, job_id: str) -> set[Hashable]:
     """Return what distinguishes a job's tasks: their sweep values, array indexes or, in a graph, titles."""
     return {
         frozenset((value.name, value.text) for value in task.values)

@@ -8,8 +8,8 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
-from raftctl.api.async_client import AsyncClient
 from raftctl.api.internal.files import ReadAhead
+from raftctl.api.task_client import TaskClient
 from raftctl.base.temp_files import open_temp_file
 from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
@@ -46,7 +46,7 @@ class ArrayPrinter:
     """
 
     options: GlobalOptions
-    client: AsyncClient
+    client: TaskClient
     downloader: Downloader | None = None
     keep_order: bool = False
     tag: bool = False

@@ -3,8 +3,8 @@
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from typing import Any, TypeVar
 
-from raftctl.api.async_client import AsyncClient
 from raftctl.api.internal.tasks import MAX_CONCURRENT_READS, PAGE_SIZE
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.client.models import Task
@@ -17,7 +17,7 @@ MAX_BATCH_BYTES = 64 * 1024 * 1024
 """Bounds the output that is held in memory so that it can be printed in task order."""
 
 
-async def read_tasks(client: AsyncClient, task_ids: Sequence[str], *, stale: bool = False) -> list[Task]:
+async def read_tasks(client: TaskClient, task_ids: Sequence[str], *, stale: bool = False) -> list[Task]:
     """Fetch tasks in the given order, skipping those without a record. Raises TaskNotFound if none exists."""
     tasks_by_id = {
         task.task_id: task

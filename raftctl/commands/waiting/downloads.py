@@ -11,8 +11,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
 from raftctl.api.internal.files import ReadAhead
+from raftctl.api.task_client import TaskClient
 from raftctl.base.failures import format_os_error
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
@@ -75,7 +75,7 @@ class Downloader:
     """
 
     def __init__(
-        self, options: GlobalOptions, client: AsyncClient, into: str, submission: Submission | None
+        self, options: GlobalOptions, client: TaskClient, into: str, submission: Submission | None
     ) -> None:
         self._options = options
         self._client = client

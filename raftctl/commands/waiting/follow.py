@@ -10,7 +10,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
@@ -124,7 +124,7 @@ class TaskWatch:
 
 
 @asynccontextmanager
-async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) -> AsyncIterator[TaskWatch]:
+async def watch_task(options: GlobalOptions, client: TaskClient, task_id: str) -> AsyncIterator[TaskWatch]:
     """Watch a task for the duration of the block, reconnecting as needed."""
 
     async def read() -> tuple[Task, int]:
@@ -163,7 +163,7 @@ def open_transcript(options: GlobalOptions, task_id: str) -> closing[Transcript]
 
 
 async def follow_logs(
-    options: GlobalOptions, client: AsyncClient, task_id: str, attempt: int, tail: int | None
+    options: GlobalOptions, client: TaskClient, task_id: str, attempt: int, tail: int | None
 ) -> None:
     """Follow a task's output until it finishes. See `print_output` for the arguments."""
     async with watch_task(options, client, task_id) as watch:
@@ -179,7 +179,7 @@ async def follow_logs(
 
 async def follow_task(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     watch: TaskWatch,
     *,
     tail: int | None = None,
@@ -241,7 +241,7 @@ def next_attempt(task: Task, last_printed: int) -> Attempt | None:
 
 
 async def _wait_for_attempt(
-    options: GlobalOptions, client: AsyncClient, watch: TaskWatch, last_printed: int
+    options: GlobalOptions, client: TaskClient, watch: TaskWatch, last_printed: int
 ) -> Task:
     """Like `TaskWatch.wait_for_attempt`, but explain a long wait."""
     with contextlib.suppress(TimeoutError):
@@ -257,7 +257,7 @@ async def _wait_for_attempt(
 
 async def _follow_attempt(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     watch: TaskWatch,
     attempt_no: int,
     tail: int | None,
@@ -274,7 +274,7 @@ async def _follow_attempt(
 
 async def _print_attempt(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     watch: TaskWatch,
     attempt_no: int,
     tail: int | None,

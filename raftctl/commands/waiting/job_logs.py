@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
@@ -56,7 +56,7 @@ class _Snapshot:
 
 async def print_outputs(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     ids: Sequence[str],
     attempt: int,
     tail: int | None,
@@ -89,9 +89,7 @@ async def print_outputs(
         output.notify(options, "no failed tasks")
 
 
-async def _list_tasks(
-    client: AsyncClient, ids: Sequence[str], states: Sequence[TaskState] = ()
-) -> list[Task]:
+async def _list_tasks(client: TaskClient, ids: Sequence[str], states: Sequence[TaskState] = ()) -> list[Task]:
     """Expand task and job ids to the retained tasks, optionally only those in `states`."""
     tasks: list[Task] = []
     for ident in ids:
@@ -111,7 +109,7 @@ def _find_attempt(task: Task, number: int) -> Attempt | None:
 
 
 async def _read_snapshots(
-    client: AsyncClient, tasks: Sequence[Task], number: int, tail: int | None
+    client: TaskClient, tasks: Sequence[Task], number: int, tail: int | None
 ) -> AsyncIterator[tuple[Task, _Snapshot]]:
     """Yield each task with an attempt's output, in order. No RPC is open during a yield, which a pager may block."""
     for batch in _split_by_length(tasks, number):
@@ -134,7 +132,7 @@ def _split_by_length(tasks: Sequence[Task], number: int) -> Iterator[list[Task]]
 
 
 async def _read_batch(
-    client: AsyncClient, tasks: Sequence[Task], number: int, tail: int | None
+    client: TaskClient, tasks: Sequence[Task], number: int, tail: int | None
 ) -> dict[str, _Snapshot]:
     snapshots: dict[str, _Snapshot] = {}
 
@@ -202,7 +200,7 @@ class TaggedLines:
 class LiveLogs:
     """Follows many tasks concurrently. `attempt` selects one attempt of each, or all of them if it is 0."""
 
-    def __init__(self, options: GlobalOptions, client: AsyncClient, attempt: int) -> None:
+    def __init__(self, options: GlobalOptions, client: TaskClient, attempt: int) -> None:
         self._options = options
         self._client = client
         self._attempt = attempt

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.failures import format_os_error
 from raftctl.base.hints import prog, with_target_note
 from raftctl.base.identifiers import is_job
@@ -93,7 +93,7 @@ MAX_EXPLANATIONS = 5
 
 async def warn_unschedulable(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     submitted: Iterable[tuple[Submission, str]],
     *,
     will_wait: bool = False,
@@ -130,14 +130,14 @@ async def warn_unschedulable(
 
 
 async def warn_unhealthy(
-    options: GlobalOptions, client: AsyncClient, unfinished: Callable[[], list[str]]
+    options: GlobalOptions, client: TaskClient, unfinished: Callable[[], list[str]]
 ) -> None:
     """Poll the oldest unfinished tasks and jobs, and warn once about unhealthy nodes or an unreadable input."""
     report = await poll_for(lambda: _find_blocked(client, unfinished()), HEALTH_POLL_S, HEALTH_POLL_S)
     await report_pending(options, client, report, "note: ")
 
 
-async def _find_blocked(client: AsyncClient, ids: list[str]) -> Explanation | None:
+async def _find_blocked(client: TaskClient, ids: list[str]) -> Explanation | None:
     """Return the explanation for a task that cannot start until the cluster is repaired, if any."""
     for ident in ids[:MAX_EXPLANATIONS]:
         task_ids = [ident]
@@ -150,7 +150,7 @@ async def _find_blocked(client: AsyncClient, ids: list[str]) -> Explanation | No
 
 
 async def report_pending(
-    options: GlobalOptions, client: AsyncClient, report: Explanation, prefix: str = ""
+    options: GlobalOptions, client: TaskClient, report: Explanation, prefix: str = ""
 ) -> None:
     """Print why a task is pending."""
     reason, *notes = await client._internal.cluster.describe_pending(report)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli import output
 from raftctl.client.models import Job, Task, TaskState
 from raftd.errors import RaftdError
@@ -34,7 +34,7 @@ def warn_oom_kill_after_output(task: Task) -> None:
         warn_oom_kills([task])
 
 
-async def warn_oom_kills_in_job(client: AsyncClient, job: Job) -> None:
+async def warn_oom_kills_in_job(client: TaskClient, job: Job) -> None:
     """Like `warn_oom_kills`, for a finished job."""
     if not job.succeeded:
         return

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.durations import format_rough_duration
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
@@ -41,7 +41,7 @@ ProgressPoller = Callable[[], Awaitable["RenderableType"]]
 
 @asynccontextmanager
 async def show_progress(
-    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
+    options: GlobalOptions, client: TaskClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> AsyncIterator[None]:
     """Display the progress line during the block. The caller keeps `finished` up to date."""
     with output.live_line(options) as show:
@@ -58,7 +58,7 @@ async def show_progress(
 
 
 async def watch_for_pause(
-    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
+    options: GlobalOptions, client: TaskClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> None:
     """Warn once if the work is paused, since the command would otherwise appear to hang."""
     ident = await poll_for(
@@ -69,7 +69,7 @@ async def watch_for_pause(
     output.notify(options, f"note: {ident} is paused; to continue: {prog()} resume {ident}")
 
 
-async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str | None:
+async def _find_paused(client: TaskClient, ids: Sequence[str]) -> str | None:
     """Return the id of a paused task or job, if any."""
     for job_id in filter(is_job, ids[:MAX_PAUSE_CHECKS]):
         if (await client.job(job_id)).paused:
@@ -81,7 +81,7 @@ async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str | None:
 
 
 def _make_poller(
-    client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
+    client: TaskClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> ProgressPoller:
     """Return a poller for aggregate progress: ``j1 ━━━╸──── 12/20, 3 running, 0 failed``."""
     task_ids = {ident for ident in ids if not is_job(ident)}
@@ -114,7 +114,7 @@ def _make_poller(
     return poll
 
 
-async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
+async def _poll_task(client: TaskClient, task_id: str) -> RenderableType:
     """Return one task's progress (``t7 ━━━━╸──── 45%, n3, 12 s``), or the reason it is not running."""
     from rich.text import Text
 

@@ -12,7 +12,7 @@ from typing import IO
 
 from msgspec.structs import replace
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.cli.input_files import MIN_FREE_BYTES
 from raftctl.client.models import LogChunk, Task, TaskState
 from raftctl.client.reads.output_cursor import LogCursor
@@ -87,7 +87,7 @@ class Spool:
     Every attempt is drained, since nodes buffer unread output, but only the last is kept.
     """
 
-    def __init__(self, client: AsyncClient, file: IO[bytes], group: asyncio.TaskGroup) -> None:
+    def __init__(self, client: TaskClient, file: IO[bytes], group: asyncio.TaskGroup) -> None:
         self._client = client
         self._file = SpoolFile(file)
         self._drains: dict[str, _Drain] = {}

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from msgspec.structs import replace
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import sanitize
@@ -92,7 +92,7 @@ def last_lines(chunks: Sequence[LogChunk], count: int | None) -> list[LogChunk]:
     return list(chunks)
 
 
-async def resolve_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str]:
+async def resolve_last_runs(client: TaskClient, ids: Sequence[str]) -> list[str]:
     """Replace each schedule id with that of its last run. Raises NotFound if a schedule has never run."""
     runs = {}
     # Use a stale read so that output stays available without a leader.
@@ -103,7 +103,7 @@ async def resolve_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str
 
 
 async def print_output(
-    options: GlobalOptions, client: AsyncClient, task_id: str, attempt: int = 0, *, tail: int | None = None
+    options: GlobalOptions, client: TaskClient, task_id: str, attempt: int = 0, *, tail: int | None = None
 ) -> None:
     """Print a task's output so far.
 

@@ -8,7 +8,7 @@ from functools import partial
 import typer
 
 from raftctl import views
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
@@ -56,7 +56,7 @@ MAX_FAILURES = 10_000
 
 
 async def wait_for_selectors(
-    options: GlobalOptions, client: AsyncClient, args: Sequence[str]
+    options: GlobalOptions, client: TaskClient, args: Sequence[str]
 ) -> list[Task | Job]:
     """Wait for the selected tasks and jobs, and return them. A name selects its newest submission."""
     resolutions = await client._internal.selectors.resolve_unambiguous(
@@ -75,7 +75,7 @@ async def wait_for_selectors(
     return finished
 
 
-async def _suggest_download(options: GlobalOptions, client: AsyncClient, items: Sequence[Task | Job]) -> None:
+async def _suggest_download(options: GlobalOptions, client: TaskClient, items: Sequence[Task | Job]) -> None:
     """Explain how to download the output files of finished tasks and jobs, if they have any."""
     tasks = [item for item in items if isinstance(item, Task) and item.output_files]
     ids = [task.task_id for task in tasks]
@@ -86,7 +86,7 @@ async def _suggest_download(options: GlobalOptions, client: AsyncClient, items: 
     mention_files(options, ids, tasks)
 
 
-async def _warn_older_failure(options: GlobalOptions, client: AsyncClient, resolution: Resolution) -> None:
+async def _warn_older_failure(options: GlobalOptions, client: TaskClient, resolution: Resolution) -> None:
     failed = client.tasks(
         name=resolution.name,
         owner=resolution.owner,
@@ -106,7 +106,7 @@ async def _warn_older_failure(options: GlobalOptions, client: AsyncClient, resol
 
 async def wait_for(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     ids: Sequence[str],
     *,
     follow: bool = False,
@@ -165,7 +165,7 @@ async def wait_for(
 
 
 async def _watch(
-    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: dict[str, Task | Job]
+    options: GlobalOptions, client: TaskClient, ids: Sequence[str], finished: dict[str, Task | Job]
 ) -> None:
     """Wait for tasks and jobs, adding each to `finished` and printing its summary as it finishes."""
     is_silent = options.for_scripts or options.quiet
@@ -207,7 +207,7 @@ async def _watch(
 
 async def _follow(
     options: GlobalOptions,
-    client: AsyncClient,
+    client: TaskClient,
     ids: Sequence[str],
     finished: dict[str, Task | Job],
     printer: ArrayPrinter,
@@ -247,7 +247,7 @@ async def _follow(
         warn_evicted(job)
 
 
-async def _summarize(options: GlobalOptions, client: AsyncClient, job: Job, *, stderr: bool) -> None:
+async def _summarize(options: GlobalOptions, client: TaskClient, job: Job, *, stderr: bool) -> None:
     """Print a job's outcome counts, its failure reasons and a retry hint."""
     show = partial(notify, options) if stderr else output.show
     counts = {"succeeded": job.succeeded, "failed": job.failed, "cancelled": job.cancelled}
@@ -272,7 +272,7 @@ async def _summarize(options: GlobalOptions, client: AsyncClient, job: Job, *, s
         await _suggest_comparison(options, client, job)
 
 
-async def _suggest_comparison(options: GlobalOptions, client: AsyncClient, job: Job) -> None:
+async def _suggest_comparison(options: GlobalOptions, client: TaskClient, job: Job) -> None:
     """Explain how to see a sweep's table, if its first successful task has metrics."""
     if job.kind != "shell" or job.succeeded < 2 or options.quiet:
         return
@@ -281,7 +281,7 @@ async def _suggest_comparison(options: GlobalOptions, client: AsyncClient, job: 
             notify(options, f"to compare the results: {prog()} result {job.job_id} --sort KEY")
 
 
-async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str]) -> None:
+async def _cancel(options: GlobalOptions, client: TaskClient, ids: Sequence[str]) -> None:
     """Cancel jobs and print a retry hint. They keep running if this fails or is interrupted."""
     try:
         replies = await client.cancel(*ids, missing_ok=True)
@@ -293,7 +293,7 @@ async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str
         output.notify(options, f"{format_cancelled(reply)}; {hint}")
 
 
-async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:
+async def fetch_failures(client: TaskClient, job: Job) -> list[FailureGroup]:
     """Fetch a job's failed tasks, grouped by failure reason."""
     if not job.failed:
         return []
@@ -301,7 +301,7 @@ async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:
     return group_failures([task async for task in failed])
 
 
-async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequence[Task | Job]) -> None:
+async def emit_tasks(options: GlobalOptions, client: TaskClient, finished: Sequence[Task | Job]) -> None:
     """Print the result of `wait_for`, with jobs expanded to tasks, if the output format is machine-readable.
 
     Raises:

@@ -13,7 +13,7 @@ from typing import TextIO
 import pytest
 from rich.text import Text
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.commands.status.terminal import AlternateScreen
 from raftd.errors import ExitCode, TaskNotFound, Unauthenticated
 from raftd.pb import scheduler_pb2 as pb
@@ -72,7 +72,7 @@ def test_error_messages_are_escaped(cli: CliRunner, monkeypatch: pytest.MonkeyPa
     async def fail(*_: object, **__: object) -> None:
         raise TaskNotFound(f"no task {HOSTILE}", f"raftctl task list --state {HOSTILE}")
 
-    monkeypatch.setattr(AsyncClient, "task", fail)
+    monkeypatch.setattr(TaskClient, "task", fail)
     for argv in (("task", "info", "t1"), ("task", "info", "t1", "-v")):
         err = cli(*argv).err
         assert r"no task \x1b[2J\x9b31m" in err
@@ -136,7 +136,7 @@ def test_wait_error_includes_submitted_id(cli: CliRunner, monkeypatch: pytest.Mo
     async def fail(*_: object, **__: object) -> None:
         raise Unauthenticated("a token is needed")
 
-    monkeypatch.setattr(AsyncClient, "wait", fail)
+    monkeypatch.setattr(TaskClient, "wait", fail)
     result = cli("submit", "noop", "--wait")
     assert "t1 was submitted" in result.err
     assert "a token is needed" in result.err

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from raftctl.api.async_client import AsyncClient
+from raftctl.api.task_client import TaskClient
 from raftctl.client.submission import Submission
 from raftctl.client.submit import batches
 from raftd.errors import ExitCode, NoLeader
@@ -57,16 +57,16 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
     monkeypatch.setattr(batches, "MAX_BATCH_SIZE", 2)
     file = tmp_path / "tasks"
     file.write_text(json.dumps([{"kind": "noop"}] * 5))
-    submit_many = AsyncClient.submit_many
+    submit_many = TaskClient.submit_many
     calls = itertools.count(1)
 
-    async def fail_second_batch(client: AsyncClient, batch: Sequence[Submission]) -> Any:
+    async def fail_second_batch(client: TaskClient, batch: Sequence[Submission]) -> Any:
         if next(calls) == 2:
             raise NoLeader("no leader")
         return await submit_many(client, batch)
 
     with monkeypatch.context() as patch:
-        patch.setattr(AsyncClient, "submit_many", fail_second_batch)
+        patch.setattr(TaskClient, "submit_many", fail_second_batch)
         result = cli("submit", "--file", str(file))
 
     assert result.code == ExitCode.UNAVAILABLE

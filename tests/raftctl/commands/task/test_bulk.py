@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from raftctl.api import async_client
-from raftctl.api.async_client import PURGE_BATCH_SIZE
+from raftctl.api import task_client
+from raftctl.api.task_client import PURGE_BATCH_SIZE
 from raftctl.client.reads import selectors
 from raftctl.client.routing import timeouts
 from raftctl.commands.waiting import bulk_read
@@ -42,7 +42,7 @@ def limit_requests_to_two_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "WATCH_PAGE", 2)
     monkeypatch.setattr(service, "MAX_IDS", 2)
     monkeypatch.setattr(retention, "MAX_PURGED", 2)
-    monkeypatch.setattr(async_client, "PURGE_BATCH_SIZE", 2)
+    monkeypatch.setattr(task_client, "PURGE_BATCH_SIZE", 2)
     monkeypatch.setattr(bulk_read, "PAGE_SIZE", 2)
     monkeypatch.setattr(bulk_read, "MAX_CONCURRENT_READS", 2)
 
