@@ -295,6 +295,8 @@ def _is_importable(name: str) -> bool:
     if parent and spec.loader is not None and spec.loader is getattr(sys.modules[name], "__loader__", None):
         return True  # the package's own import hook creates it
     file = module_file(sys.modules[name])
+    if file is None and type(sys.modules[name]) is not ModuleType:
+        return True  # the module has replaced itself by a proxy, as ``torch.backends`` does
     return (spec.origin and os.path.abspath(spec.origin)) == (file and os.path.abspath(file))
 
 

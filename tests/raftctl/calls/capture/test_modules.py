@@ -198,6 +198,20 @@ def test_module_that_borrows_another_file_name_is_still_imported_by_name(directo
         assert not tracker.path_modules().keys() & {"helper", "pack", "pack.virtual"}
 
 
+def test_package_that_replaces_itself_is_still_imported_by_name(directory: Path) -> None:
+    (directory / "pack/child.py").touch()
+    (directory / "pack/__init__.py").write_text(
+        "import sys\n"
+        "class Proxy(type(sys)):\n"
+        "    def __getattr__(self, name, module=sys.modules[__name__]): return getattr(module, name)\n"
+        "sys.modules[__name__] = Proxy(__name__)\n"
+    )
+    importlib.import_module("pack.child")
+    tracker = ModuleTracker()
+    tracker.refresh()
+    assert not tracker.path_modules().keys() & {"pack", "pack.child"}
+
+
 @pytest.mark.parametrize(
     ("metadata", "is_checked"),
     [
