@@ -19,6 +19,7 @@ from raftctl.calls.maps.fixed_chunks import Row, map_items
 from raftctl.calls.maps.map_env import MapEnv
 from raftctl.calls.maps.outcomes import Deferred, Outcomes
 from raftctl.calls.progress import CallProgress, iter_with_progress
+from raftctl.calls.serialization.pickling import References
 from raftctl.client.environment.runtime_env import PackedEnv
 
 
@@ -54,6 +55,7 @@ class MapCalls:
         self._chunkers: list[ChunkDriver] = []  # one per runtime environment
         self._chunker: tuple[ChunkDriver, Deferred] | None = None  # the current one, and its placeholder
         self._env = MapEnv(state.submitter.runtime_env, is_lazy=is_lazy)
+        self._is_by_name = state.submitter.runtime_env.new_references() is not None
         self._function: tuple[Call, PackedEnv] | None = None  # the current chunker's, and its environment
         self._progress = CallProgress((), self._chunkers) if progress else None
 
@@ -142,7 +144,7 @@ class MapCalls:
         """Return the size of the pickled arguments, or None if the call needs its own task."""
         if self._chunker is None or self._function is None:
             return None
-        references = self._state.submitter.runtime_env.new_references()
+        references: References | None = {} if self._is_by_name else None
         if (pickled := self._chunker[0].dump(args, references, allow_large=self._is_captured)) is None:
             return None
         if references:
