@@ -49,7 +49,8 @@ async def resolve_newest(
 
 def create_resolver(options: GlobalOptions, client: TaskClient) -> DependencyResolver:
     """Return a dependency resolver that prints the notes of `warn_ambiguous`."""
-    return client._internal.selectors.create_resolver(partial(warn_ambiguous, options))
+    # This must not use the client yet: usage errors are reported before a missing cluster.
+    return DependencyResolver(client, partial(warn_ambiguous, options))
 
 
 def warn_ambiguous(options: GlobalOptions, resolutions: Iterable[Resolution]) -> None:

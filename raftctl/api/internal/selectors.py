@@ -1,6 +1,6 @@
 """Selector resolution with the flags that commands need. `raftctl.client.reads.selectors` has the rules."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any
 
 from raftctl.client.models import Affected
@@ -43,7 +43,3 @@ class Selectors:
         """Pass the selected ids to `send` in an order that starts none of the work, and return the replies."""
         groups = await selectors.cancel(self._reader, items, send, prefer_jobs=prefer_jobs)
         return [reply for group in groups for reply in group]
-
-    def create_resolver(self, on_lookup: Callable[[Sequence[Resolution]], None]) -> DependencyResolver:
-        """Return a resolver for the dependencies of one request."""
-        return DependencyResolver(self._reader, on_lookup)
