@@ -219,6 +219,13 @@ class VariablePickler(pickles.Pickler):
             return NotSent, tuple(vars(value).values())
         if cls in (CodeType, CellType, ModuleType, BuiltinFunctionType) or issubclass(cls, NAMED_TYPES):
             return super().reducer_override(value)
+        if (
+            value is self.root
+            and cls is not object
+            and pickles.is_stateless(value)
+            and not find_in_libraries(value)
+        ):
+            return NotImplemented  # it looks like a sentinel, but the program may have deleted its attributes
         if value is not self.root and (home := find_in_libraries(value)):
             self._named_ids.add(id(value))
             return getattr, (sys.modules[home[0]], home[1])
