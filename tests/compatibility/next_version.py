@@ -63,9 +63,7 @@ _FIELD_EDITS = (
         "raftd/spec/attempt_stats.py", "    @property\n    def may_have_output", "    slot_pid: int = 0\n"
     ),
     _insert_after(f"protos/{_PROTO}", "message AttemptStats {\n", "  uint32 slot_pid = 999;\n"),
-    _insert_after(
-        "raftd/codec/api.py", "ProtoMapper(AttemptStats, pb.Attempt, only_record=[", '"slot_pid", '
-    ),
+    _insert_after("raftd/codec/api.py", "AttemptStats, pb.Attempt, only_record=[", '"slot_pid", '),
     _insert_before(
         "raftd/slot/program/programs.py", "exit_status=shell_status(status)", "slot_pid=os.getpid(), "
     ),
