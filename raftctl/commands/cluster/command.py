@@ -175,7 +175,7 @@ async def up(
         if "shell" in record.options.allow:
             examples.append(f"{prog()} run echo hello")
         if count_slots(launcher.directory, record) == 0:
-            examples = [f"{prog()} cluster invite workers --role worker"]
+            examples = [f"{prog()} cluster invite workers --role worker", f"{prog()} status --watch"]
         if from_ is not None:
             examples = [f"{prog()} task list --state pending,scheduled", f"{prog()} node uncordon --all"]
         notify(options, "try: " + "\n     ".join(examples))

@@ -93,6 +93,7 @@ async def test_request_to_slow_leader_is_not_resent(
 async def test_idle_waits_send_no_rpcs(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)  # the first response may be slow
     monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 0.02)
+    monkeypatch.setattr("raftctl.client.routing.run_stream.IDLE_TIMEOUT_S", 3600.0)
     idle_count = 0
 
     def check(self: WaitNotifier) -> None:
@@ -113,7 +114,7 @@ async def test_idle_waits_send_no_rpcs(cluster: ThreadedCluster, monkeypatch: py
         await eventually(
             lambda: cluster.watch_stream_count() == len(waits), TIMEOUT_S, "the watches are open"
         )
-        stream_count = len(waits) + 1  # the call also has a stream
+        stream_count = len(waits) + 2  # submissions and calls also have a stream each
         follower = cluster.nodes["n2"]
         await eventually(
             lambda: follower.open_rpcs["WatchMembers"] == stream_count,

@@ -92,7 +92,7 @@ def count_loads(name):
     return len(loads)
 
 def enter(epoch):
-    if PROCESS._restorer.snapshot.epoch != epoch:
+    if PROCESS._restored[0] is None or PROCESS._restored[0].epoch != epoch:
         snapshot = replace(setup.snapshot, epoch=epoch)
         PROCESS.enter(runtime_env.MainProgram(setup=replace(setup, snapshot=snapshot)), None)
         PROCESS.set_up()
