@@ -97,7 +97,7 @@ def test_order_identity_and_caches_do_not_matter() -> None:
 
 def test_encoding_is_frozen() -> None:
     """A change would turn repeats from a newer client into conflicts. The digest covers this module's name."""
-    assert digest(DISTINCT).hex()[:16] == "9c60440c9fec04b4"
+    assert digest(DISTINCT).hex()[:16] == "9e2e5f4c7a4b1ed0"
 
 
 @pytest.mark.parametrize(

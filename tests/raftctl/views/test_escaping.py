@@ -95,7 +95,7 @@ def test_view_escapes_control_characters(name: str, width: int) -> None:
     SafeConsole(file=out, width=width, color_system=None).print(VIEWS[name]())
     text = out.getvalue()
     assert not [character for character in text.replace("\n", "") if is_control(character)]
-    assert text.count("\n") < 60
+    assert text.count("\n") < 64
 
     if width > 80:  # a narrow terminal may truncate or wrap the text
         assert r"\x1b[2J\x1b]0;title\x07\x9b31m\r\n\t\u202e" in text

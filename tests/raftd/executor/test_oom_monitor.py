@@ -162,7 +162,7 @@ def test_only_a_shell_can_report_a_victim_late(oom: FakeOomKiller) -> None:
 def test_slot_reports_only_kills_during_the_program(
     oom: FakeOomKiller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(oom_kills, "_MAX_AGE_S", -1)  # the slot is idle between programs
+    monkeypatch.setattr(oom_kills, "MAX_READING_AGE_S", -1)  # the slot is idle between programs
     counter = oom_kills.OomKillCounter()
     counter.start()
     oom.kills = 9
@@ -176,7 +176,7 @@ def test_slot_reports_only_kills_during_the_program(
 def test_back_to_back_programs_cost_one_read_each(
     oom: FakeOomKiller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(oom_kills, "_MAX_AGE_S", 1e9)
+    monkeypatch.setattr(oom_kills, "MAX_READING_AGE_S", 1e9)
     counter = oom_kills.OomKillCounter()
     for _ in range(10):
         counter.start()

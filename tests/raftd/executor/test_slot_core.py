@@ -291,7 +291,7 @@ def test_external_sigterm_counts_as_cancel_only_during_shutdown(
     world = SlotWorld()
     world.assign(1)
     world.start_next()
-    world.finish(outcome="failed", reason="killed by signal 15", sigterm=True)
+    world.finish(outcome="failed", reason=Reason.of(ReasonCode.KILLED_BY_SIGNAL, signal=15), sigterm=True)
     world.deliver()
     assert world.outcomes() == {}
 

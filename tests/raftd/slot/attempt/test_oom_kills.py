@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from raftd.base import capacity
 from raftd.calls.reporting import call_warnings
+from raftd.calls.runner import child_oom_kills
 from raftd.calls.wrappers import chunks
 from raftd.executor.oom_monitor import OomMonitor
 from raftd.scheduler.attach.messages import AttemptFinished
-from raftd.slot.attempt import oom_kills
 from raftd.spec.reasons import ReasonCode
 from tests.raftd.slot.assignments import make_harness, python_task
 
@@ -25,7 +25,7 @@ async def run_during_kill(directory: Path, *, has_child: bool = True, fails: boo
 
     def call() -> None:
         vars(capacity)["count_oom_kills"] = lambda: 10**6  # only in the interpreter
-        vars(oom_kills).update(VICTIM_WAIT_MS=0, _MAX_AGE_S=-1)
+        vars(child_oom_kills).update(VICTIM_WAIT_MS=0, MAX_READING_AGE_S=-1)
         if has_child:
             subprocess.run(["true"], check=True)
         if fails:
