@@ -464,7 +464,7 @@ async def _check_member_disks(client: TaskClient, view: ClusterView) -> list[Fin
             hint = f"{prog()} task purge {' '.join(task_ids[:MAX_LISTED_TASKS])}"
             if len(task_ids) > MAX_LISTED_TASKS:
                 purge_all = f"{prog()} task purge --older-than 0s --state failed --state cancelled"
-                hint += f"; those are the largest. To delete all failed and cancelled tasks: {purge_all}"
+                hint += f", which are the largest. To delete all failed and cancelled tasks: {purge_all}"
             findings.append(Finding(Code.LOW_DISK_SPACE, WARNING, None, message, hint))
     return findings
 

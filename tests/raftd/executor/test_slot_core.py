@@ -18,6 +18,7 @@ from raftd.executor.slot_core import (
 from raftd.scheduler.attach.messages import MAX_WAITING, Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import Reason, ReasonCode
 from tests.raftd.executor.fakes import make_assignment
 from tests.raftd.executor.slot_world import LEASE_MS, SlotWorld
 

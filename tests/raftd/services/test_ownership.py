@@ -417,10 +417,10 @@ async def test_other_owners_tasks_are_redacted(cluster: ThreadedCluster) -> None
 
 
 REVIEWED_FIELD_COUNTS: dict[Any, int] = {
-    pb.Job: 23,
+    pb.Job: 25,
     pb.JobRow: 11,
     pb.ExecutingRow: 16,
-    pb.StatusResponse: 29,
+    pb.StatusResponse: 30,
     pb.ExplainResponse: 11,
     pb.Event: 7,
     pb.ListAttemptsResponse: 12,

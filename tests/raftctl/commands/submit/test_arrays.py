@@ -82,7 +82,8 @@ def test_largest_list_fits_in_a_log_entry(cli: CliRunner, cluster: ThreadedClust
     """Values of 32 bytes have the most encoding overhead."""
     cli("settings", "array_window=1")
     (tmp_path / "names").write_text(("a" * 32 + "\n") * (MAX_VALUES_BYTES // 33))
-    assert cli("submit", "--each-line", str(tmp_path / "names"), "shell", "{}", "x" * 60_000).code == 0
+    options = "--no-keep", "--each-line", str(tmp_path / "names")
+    assert cli("submit", *options, "shell", "{}", "x" * 60_000).code == 0
     assert cluster.tasks["t1"].args[0] == "a" * 32
 
 
