@@ -124,6 +124,7 @@ class BlobGarbageCollector:
         self._member.applier.on_effects(on_effects)
         async with asyncio.TaskGroup() as deletions:
             while True:
+                # Awaited by the task group.
                 deletions.create_task(self.delete_released((await releases.get()).records))
 
     async def delete_released(self, records: Iterable[BlobRecord]) -> None:
