@@ -74,6 +74,7 @@ class CallSession:
             # A nested call may first need them after an upgrade.
             import_module("raftd.calls.reporting.package_versions")
             import_module("raftctl.calls.capture.snapshots")
+            import_module("raftctl.calls.serialization.nested")
         self.fork_guard = ForkGuard()
         self.connection = connection
         endpoints = connection.endpoints

@@ -77,7 +77,8 @@ def find_named_files(
         covering = [pattern for pattern in patterns if is_output(name, [pattern])]
         if covering and word.is_input:
             may_be_stale = False  # without the upload, its download would replace the contents
-        elif covering and not upstream and not _describe_private(name, get_ignore):
+        elif covering and "/" not in name and not upstream and not _describe_private(name, get_ignore):
+            # Uploading from an output directory would create it, and break a rerun's `mkdir`.
             others = set(_fill_words(all_words, submission, command.array_index)) - {word.text}
             may_be_stale = not any(_names_output(text, name, covering, supplied) for text in others)
         else:
