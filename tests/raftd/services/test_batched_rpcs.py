@@ -35,7 +35,7 @@ from raftd.security.tls import store_name
 from raftd.services.scheduler.service import MAX_IDS
 from raftd.services.scheduler.validation import MAX_SUBMISSIONS
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.limits import MAX_LABELS, MAX_LOG_CURSORS
+from raftd.spec.limits import MAX_COLLECTED, MAX_LABELS, MAX_LOG_CURSORS, MAX_RELEASED
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.servers import channel_to
 
@@ -66,7 +66,10 @@ TRUSTED = {
 }
 """Only operators and nodes may call these."""
 
-EXEMPT = {"Blobs/Record locations": "rejected unless a node sends it"}
+EXEMPT = {
+    "Blobs/Record locations": "rejected unless a node sends it",
+    "Scheduler/SetCheckpoint parts": "only a running attempt may send it, and the rule rejects more than MAX_PARTS",
+}
 
 # The documented exceptions to the bounds (docs/internals/decisions/scheduling.md). The cases below avoid them:
 #
@@ -164,6 +167,18 @@ CASES = [
         lambda n: pb.PurgeRequest(older_than_ms=1, states=STATES),
         grpc.StatusCode.PERMISSION_DENIED,
     ),
+    Case(
+        "Collect tasks",
+        "tasks",
+        MAX_COLLECTED,
+        lambda n: pb.CollectRequest(tasks=dict.fromkeys(task_ids(n), 1)),
+    ),
+    Case("Collect owners", "one owner", MAX_ITEMS, lambda n: pb.CollectRequest(owners=["anna"] * n)),
+    Case("Release task_ids", "tasks", MAX_RELEASED, lambda n: pb.ReleaseRequest(task_ids=task_ids(n))),
+    Case(
+        "Release task_ids", "too many", MAX_ITEMS, lambda n: pb.ReleaseRequest(task_ids=["t1"] * n), INVALID
+    ),
+    Case("Release digests", "one blob", MAX_RELEASED, lambda n: pb.ReleaseRequest(digests=["a" * 64] * n)),
     Case("ListTasks states", "one state", MAX_ITEMS, lambda n: pb.ListTasksRequest(states=STATES)),
     Case("ListTasks task_ids", "one task", MAX_ITEMS, lambda n: pb.ListTasksRequest(task_ids=["t1"] * n)),
     Case("ListTasks task_ids", "tasks", MAX_ITEMS, lambda n: pb.ListTasksRequest(task_ids=task_ids(n))),
