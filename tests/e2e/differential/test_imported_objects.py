@@ -460,7 +460,7 @@ def test_state_that_cannot_be_loaded_fails_only_the_calls_that_use_it(
         with Pool() as pool:
             print([type(pool.submit(function).exception()).__name__ for function in (origin, rate, read)])
         """,
-        "['NoneType', 'PicklingError', 'PicklingError']",
+        "['NoneType', 'PicklingError', 'ValueError']",
         guard="True",
     )
     assert program.run(tmp_path, CLUSTER, one_slot_cluster.environment) == program.output
