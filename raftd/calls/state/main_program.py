@@ -143,7 +143,7 @@ class CallProcess:
             os.chdir(SETUP.cwd)
 
     def _run_setup(self, setup: Setup) -> None:
-        cwd = os.getcwd()
+        cwd = _current_directory()
         SETUP.is_running = True
         try:
             if setup.source:
@@ -158,7 +158,7 @@ class CallProcess:
             SETUP.error = error
         else:
             SETUP.is_done = True
-            SETUP.cwd = "" if os.getcwd() == cwd else os.getcwd()
+            SETUP.cwd = "" if (final_cwd := _current_directory()) == cwd else final_cwd
         finally:
             SETUP.is_running = False
 
@@ -167,7 +167,7 @@ class CallProcess:
         SETUP.shared |= {name: value for name, value in vars(self.main).items() if is_definition(value)}
         if setup.snapshot is not None:
             # The submitter has run the same code, so its settings are the newer ones.
-            os.chdir(cwd)
+            os.chdir(cwd or os.curdir)
             self.env_changes.restore_submitted()
             _restore_settings(_get_program())
             self.modules.accept_current(keeps_earlier=False)
@@ -288,6 +288,14 @@ def set_max_tasks_per_child(
     """Limit this interpreter to `count` tasks, then call the executor's initializer, which may be ``async``."""
     SETUP.max_tasks = count
     return None if initializer is None else invoke(initializer, *initargs)
+
+
+def _current_directory() -> str:
+    """Return the working directory, or "" if it was deleted, as a parent call's private one is."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return ""
 
 
 def _get_program() -> MainProgram:
