@@ -14,7 +14,6 @@ INDEX = "docs/README"
 
 SUBPAGES = {
     "contrib/README": ["*/README"],
-    "docs/internals/decisions/README": ["*"],
 }
 """Pages that are nested under another page instead of being listed in the index."""
 

@@ -1,6 +1,8 @@
 """The blocking client.
 
 Each method runs its `AsyncClient` counterpart on a `LoopThread`, and inherits its signature and docstring.
+
+The methods are derived at runtime, because a generated file would duplicate every signature and docstring.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 That happens when it ends a ``map``, closes a client or executor, or terminates the program. Named calls continue,
 because another program can find them. So do *cleanup* calls, which the program submits after the interrupt.
+
+A generator cannot tell Ctrl-C in its consumer's loop from ``break``, so ``map`` counts SIGINT while it is iterated. A
+permanent handler would keep ``asyncio.run`` from installing its own. A call can raise any exception, so one with a
+remote traceback is never an interrupt.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The replicated side is ``raftd.scheduler.rules.release``. Releasing is best effort: whatever a client misses expires
 with its task record.
+
+Only the client knows that a result has arrived. Deleting arguments when a task succeeds would make a loop of calls
+upload a shared table for each one.
 """
 
 from __future__ import annotations

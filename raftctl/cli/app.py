@@ -2,6 +2,9 @@
 
 Importing typer and the commands is slow enough to be interrupted, so ``main`` defers those imports until Ctrl-C can no
 longer cause a traceback.
+
+Function-level imports are the only startup optimization. Lazy proxies for standard library or gRPC modules could break
+with any update.
 """
 
 from __future__ import annotations

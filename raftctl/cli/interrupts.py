@@ -1,7 +1,7 @@
 """SIGINT handling for the CLI. Programs that use the SDK keep their own handler.
 
-Python raises KeyboardInterrupt at arbitrary points, which crashes some libraries. This module works around the known
-cases, listed in docs/internals/decisions/commands.md.
+Python raises KeyboardInterrupt in whatever code is running. That can crash protobuf during an import, go unnoticed
+during event loop shutdown, or interrupt cleanup. This module handles these cases.
 """
 
 from __future__ import annotations

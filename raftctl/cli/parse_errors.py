@@ -61,7 +61,7 @@ def _to_clause(error: typer.TyperException) -> str:
 def _describe_invalid_number(cause: Any) -> str:
     """Describe a pydantic ``ValidationError`` about a number, or return an empty string.
 
-    Since 0.29, typer validates with pydantic, whose messages omit the rejected value.
+    Typer 0.29 and later validate with pydantic, whose messages omit the rejected value.
     """
     match cause.errors() if hasattr(cause, "errors") else None:
         case [{"type": "int_parsing", "input": value}]:

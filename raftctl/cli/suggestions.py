@@ -1,4 +1,8 @@
-"""Hints for command lines that the parser rejects: "did you mean" for an unknown command or option."""
+"""Hints for command lines that the parser rejects: "did you mean" for an unknown command or option.
+
+Other schedulers' commands are never translated, because that could change their meaning, as by losing the GPU in
+``sbatch -p gpu``.
+"""
 
 import shlex
 from collections.abc import Collection, Sequence

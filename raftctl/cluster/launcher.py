@@ -2,6 +2,10 @@
 
 Operations are resumable: each inspects the files and processes and performs only the remaining steps, so it can be
 retried after Ctrl-C, a timeout or a crash. A per-cluster lock serializes changes.
+
+There is no journal, only two markers. A cluster that is not ``complete`` has served no client, and is recreated. A node
+that has not ``joined`` may already be a voter, so its join is resumed. A member without its data directory is never
+started: a sole member would bootstrap again from its join file.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Readiness checks. A node is ready when it follows the leader, has caught up with its log and can run tasks."""
+"""Readiness checks. A node is ready when it follows the leader, has caught up with its log and can run tasks.
+
+These are separate from the health findings, because a rolling restart must proceed while ``restart_required`` is an
+error.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -6,6 +6,9 @@ reused, so the key includes the process's start time.
 
 ``$XDG_STATE_HOME/raftctl/_last`` holds one small file per process and cluster. If it is inaccessible, ``last`` falls
 back to the user's most recent submission from anywhere.
+
+The cached leader saves each command a discovery, which is slow if a machine is down. It only reorders addresses that
+the command already knows, so it cannot leak a token to another cluster.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Background tasks and callbacks. An exception in one stops the node, unless its owner recovers from it.
 
-See "Background failures stop the node" in docs/internals/decisions/components.md.
+See docs/internals/decisions.md#unexpected-exceptions-stop-the-node.
 """
 
 from __future__ import annotations

@@ -29,8 +29,7 @@ def until_next_multiple_s(period_s: float) -> float:
     """Return the seconds until the event loop's clock reaches the next multiple of ``period_s``.
 
     This aligns all loops with the same period, even across processes, so an idle process wakes up once instead of once
-    per loop. That saves CPU time, because code runs several times slower right after a sleep
-    (docs/internals/decisions/raft.md).
+    per loop. That saves CPU time, because code runs several times slower right after a sleep.
     """
     import asyncio  # lazy: slow to import, and the supervisor only needs ExponentialBackoff
 

@@ -1,7 +1,7 @@
 """Where a local cluster's nodes and clients find each other's blob files, so that they need not stream them.
 
 No path crosses the network. Each side derives it from the cluster directory, a node name, and a digest or spool id.
-See "A local cluster passes large blobs as files" in docs/internals/decisions/storage.md.
+See docs/internals/decisions.md#a-local-cluster-passes-large-blobs-as-files.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Blob digests: BLAKE3 as 64 lowercase hex digits, as printed by ``b3sum``.
 
-Every byte is hashed several times in transit, so hash throughput matters (docs/internals/decisions/storage.md).
+Every byte is hashed several times in transit, so hash throughput matters.
 """
 
 from typing import IO

@@ -1,7 +1,7 @@
 """Helpers that make files survive a power failure.
 
 A file is *durable* once its contents, its directory entry and any new parent directories are synced. To write a whole
-file, use ``raftd.base.replacing``. ``docs/internals/decisions/storage.md`` lists what is synced, and when.
+file, use ``raftd.base.replacing``. docs/internals/formats.md#durability lists what is synced, and when.
 
 A failed sync raises ``OSError``. Users choose most of these paths, so a target that does not support syncing is not an
 error, except in ``sync_fd`` and ``full_fsync``.

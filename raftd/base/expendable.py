@@ -1,6 +1,9 @@
 """Error handling for files that a node can run without, such as task output, caches and leftovers.
 
 One bad file must cost only itself. The health probe reports a disk that is broken as a whole.
+
+A member that does not start cannot vote, so startup fails only for what is unsafe to lose: the identity, keys, log and
+snapshot, and the listings of its replicas.
 """
 
 import logging

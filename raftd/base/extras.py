@@ -1,4 +1,8 @@
-"""Installation hints for optional packages."""
+"""Installation hints for optional packages.
+
+A hint installs an extra's requirements, not the extra. The project's source directory may be gone or hold another
+version, and ``uv tool install`` would drop the other extra.
+"""
 
 import sys
 from pathlib import Path

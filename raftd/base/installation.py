@@ -1,8 +1,10 @@
 """Keeps a node's processes from loading another version's code after ``pip install`` has replaced their files.
 
 The supervisor, slots and interpreters all start with ``startup_code``. From then on, a process that would load a module
-of another version exits with ``MISMATCH_STATUS`` instead, and raftd requeues its attempt. See "A node runs only its own
-version" in docs/internals/decisions/execution.md.
+of another version exits with ``MISMATCH_STATUS`` instead, and raftd requeues its attempt.
+
+Supporting mixed versions within a node would freeze every internal protocol and module name. Restarting automatically
+would cost the quorum, because one installation affects every local node.
 
 The supervisor imports this module, so keep its imports cheap.
 """

@@ -6,6 +6,8 @@ travels as empty keepalive messages (``with_keepalives``).
 
 For example, a client uploads a blob to n1, which replicates it to n2. While n2 syncs the file, it sends keepalives to
 n1. As a result n1 does not start another replica, and its own keepalives stop the client from timing out.
+
+A deadline would assume a minimum throughput, and a transfer that misses it once would miss it on every retry.
 """
 
 from __future__ import annotations

@@ -15,8 +15,10 @@ garbage collection deletes them again.
 Read errors never delete data (see ``disk``): an unreadable blob keeps its pack alive, and ``scrub_next`` retries packs
 that failed to load at startup.
 
-This module blocks on disk I/O; ``local`` is the async interface. See docs/internals/decisions/storage.md for the
-rationale.
+SQLite would treat a corrupt WAL frame as the end of its log, so one flipped bit could lose many blobs. A pack loses
+one.
+
+This module blocks on disk I/O; ``local`` is the async interface.
 """
 
 from __future__ import annotations

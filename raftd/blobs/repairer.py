@@ -1,6 +1,9 @@
 """Verifies and restores a member's replicas, and reports those that are lost or unreadable.
 
 ``raftd.leader.blob_repair`` and ``raftd.node.blob_gc`` decide which replicas to repair, and when.
+
+Read errors can be transient, and correlated across replicas. A member with an unreadable replica therefore remains a
+location, and only marks itself in ``BlobRecord.unreadable``.
 """
 
 from __future__ import annotations

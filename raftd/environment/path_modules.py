@@ -1,6 +1,8 @@
 """Makes modules that the submitter loaded by path importable by name, which is how pickles refer to them.
 
 Examples are ``spec_from_file_location``, ``pytest --import-mode=importlib`` and a temporary ``sys.path`` entry.
+
+Pickling them by value is only the fallback: their globals would have to be picklable, and would not persist.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Formats a failed call's traceback, with the submitted source and without raftd's frames.
 
 The files themselves may have been edited since the submission, or be missing on this node.
+
+Lines are not verified by recompiling their file, because code that pytest has rewritten would lose them.
 """
 
 import io

@@ -1,6 +1,9 @@
 """Node health: probes the node's own disk, and decides whether a failed attempt is the node's fault.
 
-See "Node health" in docs/internals/decisions/execution.md, and docs/reference/failures.md for the failure policy.
+A node with a broken disk fails tasks quickly, so it is always free and would drain the queue. An I/O error alone proves
+nothing, though: one oversized input would disable every node in turn.
+
+See docs/reference/failures.md for the failure policy.
 """
 
 from __future__ import annotations

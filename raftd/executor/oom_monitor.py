@@ -1,4 +1,8 @@
-"""OOM kill detection, which tells an OOM victim from a task that something else killed."""
+"""OOM kill detection, which tells an OOM victim from a task that something else killed.
+
+A shell hides a kill inside a pipe, and the kernel only counts kills, so a successful program gets a warning unless
+every kill during its run has a known victim. Forcing ``pipefail`` would break ``| head``.
+"""
 
 from __future__ import annotations
 

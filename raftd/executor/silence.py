@@ -1,4 +1,8 @@
-"""Sans-I/O detection of a silent Attach stream. It only decides when to reconnect, and never affects the lease."""
+"""Sans-I/O detection of a silent Attach stream. It only decides when to reconnect, and never affects the lease.
+
+A late renewal usually means an overloaded leader, and each reconnection adds to its load and forfeits the executor's
+place in its accept queue. The stream is therefore kept unless the connection is at fault.
+"""
 
 from raftd.executor.config import Clock
 

@@ -48,6 +48,9 @@ The core therefore sends no attempt while messages to the supervisor are buffere
 A slot announces a failure before it stores the attempt's partial files (``on_storing_partial``). That report is final,
 whether the upload then completes, is interrupted, or dies with the slot.
 
+Only the node enforces a run timeout, because only it knows when the program has exited and its outputs are being
+stored.
+
 All times come from ``SlotPort.now_ms``.
 """
 

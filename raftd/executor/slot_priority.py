@@ -1,4 +1,8 @@
-"""Lowers slot priority after CPU starvation has cost the node its lease (docs/internals/decisions/execution.md)."""
+"""Lowers slot priority after CPU starvation has cost the node its lease.
+
+The evidence is the run-queue wait, because event loop lag also results from suspension and swapping. The node's own
+processes must have been busy too: if other programs starve it, a lower priority would only starve its tasks.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,8 @@
     larger                        uploaded like an output file, before the report
 
 The bytes stay on this node's disk until then. If they cannot be stored, they are kept (``kept_outputs``).
+
+Nothing is uploaded while the program runs, or a task that prints without end would fill the members' disks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """raftd's side of the supervisor protocol: launches the supervisor, talks to it, and restarts it if it dies.
 
 Slot process events go to a ``SlotListener``. Messages to the slots themselves go through ``slot_link``.
+
+A wide node sends more in one renewal than the socket holds, so a full socket is no hang. The supervisor is judged by
+its progress instead.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
 """Claims disk space for an attempt's inputs, and copies files within the claim.
 
 A claim is an unlinked, preallocated file. Every node on the disk sees it as used space, and it vanishes with its
-process. It shrinks as the inputs are written. See "Staging claims its space first" in
-docs/internals/decisions/execution.md.
+process. It shrinks as the inputs are written.
+
+Without a claim, concurrent slots could each fill half of the remaining space, and all fail. Nodes that share a disk
+have no common counter or lock, and hard links would let a task modify its inputs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Finds the files that a program without ``outputs`` has created or changed in its private directory."""
+"""Finds the files that a program without ``outputs`` has created or changed in its private directory.
+
+It compares each file's status with a baseline. The start time would not do, because renaming a directory does not
+change its files' ctimes.
+"""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 class ClientLeases:
     """Tracks client keepalives, for tasks that are cancelled when their client disappears.
 
-    Keepalives are not replicated (docs/internals/decisions/scheduling.md), so a new leader grants every client a full
+    Keepalives are not replicated, so a new leader grants every client a full
     timeout.
     """
 

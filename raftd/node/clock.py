@@ -49,7 +49,7 @@ class ClusterClock:
     """Cluster time: a log entry's timestamp plus the local monotonic time elapsed since.
 
     It is monotonic and immune to wall-clock errors and jumps. It advances only while the cluster is running: a
-    restarted node resumes from the last timestamp in its log (docs/internals/decisions/storage.md).
+    restarted node resumes from the last timestamp in its log (docs/internals/decisions.md).
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -89,7 +89,7 @@ class ClusterClock:
 
 
 MAX_CATCH_UP_TICKS = 2
-"""The most ticks that Raft's clock advances after an event loop stall (docs/internals/decisions/raft.md)."""
+"""The most ticks that Raft's clock advances after an event loop stall (docs/internals/decisions.md)."""
 
 WINDOW_S = 10.0
 
@@ -124,7 +124,7 @@ class ElapsedTicks:
         quiet: ticks at which the core has no work. Deliver these before new messages, which arrived after them.
         due: ticks that may trigger an election or heartbeats. Deliver these after new messages, or a lagging node could
             campaign despite a queued heartbeat.
-        stalled_ms: how long the loop was stalled. Not counted as ticks (docs/internals/decisions/raft.md).
+        stalled_ms: how long the loop was stalled. Not counted as ticks (docs/internals/decisions.md).
     """
 
     quiet: int

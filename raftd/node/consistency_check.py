@@ -1,8 +1,11 @@
-"""Detects state machine divergence at runtime (docs/internals/decisions/raft.md).
+"""Detects state machine divergence at runtime.
 
 All members apply the same log, but a bug or faulty memory can still corrupt one member's state. The leader therefore
 periodically commits ``CheckConsistency``. Each member hashes its state as of that entry and exchanges the digest with
 its peers. A node that disagrees with a majority of the voters exits and is banned from restarting.
+
+Only nodes with the same source code compare digests, because a new field changes them. An incremental checksum would
+miss whatever bypasses its code, such as faulty memory.
 """
 
 from __future__ import annotations

@@ -312,7 +312,7 @@ class RaftLoop:
         if not elapsed.quiet and not elapsed.due:
             return
         if elapsed.stalled_ms:
-            # A stall does not advance Raft's clock (docs/internals/decisions/raft.md), but the followers have gone
+            # A stall does not advance Raft's clock, but the followers have gone
             # without heartbeats.
             self.raw.send_heartbeats_soon()
             if self.leadership.hooks is not None:

@@ -64,7 +64,7 @@ class MembershipMonitor:
         """Wait until this node has been removed and can safely exit.
 
         A node may learn of its removal before most peers do. If it exited immediately, they could wait for its vote
-        forever (docs/internals/decisions/raft.md). It therefore stays until a majority of the remaining voters reject
+        forever. It therefore stays until a majority of the remaining voters reject
         its messages, which proves that they have persisted the removal. After a timeout one rejection suffices, since
         that voter can inform the others.
 

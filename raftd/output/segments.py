@@ -1,4 +1,7 @@
-"""Rotating segment files, which retain the head and tail of an output stream."""
+"""Rotating segment files, which retain the head and tail of an output stream.
+
+Progress bars are not compacted, because readers and replicas verify output by its offset and length.
+"""
 
 import asyncio
 import errno

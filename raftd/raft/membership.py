@@ -7,7 +7,7 @@ A change takes effect on each node when it is *applied*, not when it is appended
 - A node does not campaign while a change is committed but unapplied, since it may no longer be a voter (``election``).
 - Two changes in a log prove that the first is committed, even if the persisted commit index lags behind.
   ``Log.commit_changes_except_last`` relies on this after a restart. Otherwise a node could campaign with a
-  configuration that is two changes old (docs/internals/decisions/raft.md).
+  configuration that is two changes old (docs/internals/decisions.md).
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ class RequestVote(Value):
         term: the election's term. For a pre-vote this is the sender's term plus one; its own term does not change.
         transfer: the campaign is part of a leadership transfer (thesis §3.10), so voters must not ignore it.
         commit: an index that the sender knows to be committed. A receiver with the same entry commits it too, which
-            matters if only the sender knows that a membership change is committed (docs/internals/decisions/raft.md).
+            matters if only the sender knows that a membership change is committed.
         commit_term: the term of the entry at ``commit``.
     """
 

@@ -2,6 +2,9 @@
 
 The principal's role is checked once, against ``raftd.rpc.permissions``. Credentials can be revoked at any time, so they
 are revalidated when the request arrives, on every stream message, and periodically while a stream is open.
+
+A follower forwards the principal and the leader checks it again, because the follower may not have applied a revocation
+yet.
 """
 
 from __future__ import annotations

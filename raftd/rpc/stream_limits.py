@@ -8,6 +8,9 @@ Only in-flight messages are counted. Every loop that relays messages must ``del`
 one, or each idle stream would retain its last message. No helper can do this for the loop: the reference is a variable
 in the loop's own suspended frame. ``tests/raftd/rpc/test_stream_limits.py`` finds the loops that forget.
 
+The number of streams is not limited, because most are idle. Events have a limit of their own, so that slow output
+readers cannot starve ``raftctl wait``.
+
 The peer port has no such limit.
 """
 

@@ -1,4 +1,8 @@
-"""The dependencies and base class of member services, and the ``on_leader`` decorator."""
+"""The dependencies and base class of member services, and the ``on_leader`` decorator.
+
+A request is forwarded before its handler runs, so each handler has one code path. Without a leader, even an invalid
+request therefore fails with ``no_leader``.
+"""
 
 from __future__ import annotations
 

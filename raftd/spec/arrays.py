@@ -1,4 +1,8 @@
-"""Job arrays and parameter sweeps."""
+"""Job arrays and parameter sweeps.
+
+Tasks get Slurm's array variables, because a script that reads ``SLURM_ARRAY_TASK_ID`` with a default would otherwise
+run as task 0 every time, and succeed.
+"""
 
 from __future__ import annotations
 

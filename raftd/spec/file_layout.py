@@ -1,4 +1,7 @@
-"""What staging needs to know about a task's files besides their contents. Tasks of `Edition.V1` have none of it."""
+"""What staging needs to know about a task's files besides their contents. Tasks of `Edition.V1` have none of it.
+
+It stays out of the digests, so that a touched file is not uploaded again, and a repeated request id still matches.
+"""
 
 from __future__ import annotations
 

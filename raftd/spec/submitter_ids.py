@@ -1,4 +1,7 @@
-"""Submitter id variants, which give some of a program's calls separate processes: ``<random hex>/<variant>.<pid>``."""
+"""Submitter id variants, which give some of a program's calls separate processes: ``<random hex>/<variant>.<pid>``.
+
+A request digest does not include the submitter id, whereas it would include a new variable in the task.
+"""
 
 import re
 

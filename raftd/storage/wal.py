@@ -18,6 +18,8 @@ Invariants:
   startup, the disk has lost writes and the node does not start.
 - ``StorageFull`` appends nothing and is safe to retry. After any other failure (``StorageFailed``), nothing is
   written or synced again.
+
+Segments describe themselves, so there is no manifest that could contradict them.
 """
 
 from __future__ import annotations

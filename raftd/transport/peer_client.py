@@ -2,6 +2,9 @@
 
 Each ``Purpose`` has its own connection. Failures are converted to typed errors, and no RPC starts across an injected
 partition (``partitions``). Payloads are raw bytes, so forwarded RPCs need no decoding.
+
+If a worker knows two addresses of a member, it connects to both and keeps the first that succeeds. Ranking them by
+their failures would not work, because both fail equally while the member is down.
 """
 
 from __future__ import annotations

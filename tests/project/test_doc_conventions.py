@@ -55,12 +55,6 @@ def test_referenced_documents_exist() -> None:
     assert_none(violations, "no such document")
 
 
-def test_decision_index_is_complete() -> None:
-    directory = ROOT / "docs" / "internals" / "decisions"
-    listed = set(re.findall(r"\]\((\w+\.md)\)", (directory / "README.md").read_text()))
-    assert listed == {path.name for path in directory.glob("*.md")} - {"README.md"}
-
-
 def test_contrib_index_is_complete() -> None:
     listed = re.findall(r"\]\(([\w-]+)/README\.md\)", (ROOT / "contrib" / "README.md").read_text())
     assert set(listed) == {path.name for path in (ROOT / "contrib").iterdir() if path.is_dir()}

@@ -10,6 +10,8 @@ silently give wrong results:
 
 They are recognized by the function that a task calls, because Dask renames keys when it fuses tasks.
 Add each such function to `dask_version`. The same pass finds the paths that `dask_paths` guards.
+
+A distributed lock could replace Dask's too, but its waiters would occupy slots, and it would need its own leases.
 """
 
 from __future__ import annotations

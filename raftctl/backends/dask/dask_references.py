@@ -2,6 +2,8 @@
 
 The producing attempt pins a blob until it finishes, however long its batch runs. The retention period starts only then,
 and the client renews it until Dask releases the key. Blobs are never removed, because other graphs may share them.
+
+Unreplicated scratch files would be cheaper, but Dask's local scheduler cannot recompute what a lost node held.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Tracks the program state that one set of interpreters receives, and decides when their calls start over."""
+"""Tracks the program state that one set of interpreters receives, and decides when their calls start over.
+
+Merging the client's changes into a process's objects could build a state that never existed, such as one model's name
+with another's weights. Starting over is always consistent: a missed change acts like a forked pool, and a false alarm
+like a new pool.
+"""
 
 from __future__ import annotations
 

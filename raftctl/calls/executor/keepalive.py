@@ -1,4 +1,7 @@
-"""Sends the keepalives of ``cancel_on_disconnect``. If they stop, the cluster cancels the executor's tasks."""
+"""Sends the keepalives of ``cancel_on_disconnect``. If they stop, the cluster cancels the executor's tasks.
+
+A dropped connection cancels nothing, because it also drops when a node restarts.
+"""
 
 from __future__ import annotations
 

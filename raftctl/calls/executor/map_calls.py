@@ -1,4 +1,7 @@
-"""Submits the calls of an executor's ``map``, and iterates over their results."""
+"""Submits the calls of an executor's ``map``, and iterates over their results.
+
+A lazy input is read on the consumer's thread, because some, such as a SQLite cursor, fail on any other.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,8 @@ Slow calls tend to be adjacent in the input, so calls are striped round-robin ac
 
 On a busy machine, a preempted call looks slow too. So one such chunk neither shrinks the next ones, nor has its calls
 spread over many tasks while others are still waiting for a slot.
+
+Calls are judged by elapsed time rather than CPU time, because those that wait for I/O must be redistributed too.
 """
 
 from __future__ import annotations

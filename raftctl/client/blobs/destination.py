@@ -2,6 +2,9 @@
 
 Task values come from an arbitrary submitter, and file names from the node, so both are untrusted. Only the local user
 chooses the root directory; `Destination.resolve_path` validates every component that the cluster adds.
+
+``run`` takes its values from its own command line, so they may name any directory. Its table may come from a third
+party, though, so ``..`` never escapes a directory that the user typed.
 """
 
 from __future__ import annotations

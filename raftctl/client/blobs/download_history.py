@@ -1,6 +1,9 @@
 """Best-effort record of the undeclared files that this user has downloaded, which a later run's files may replace.
 
 ``$XDG_STATE_HOME/raftctl/_downloads`` holds each file's inode, size and mtime, so an edited file no longer matches.
+
+Any other local file is kept: a task that appends to ``results.csv`` in an empty directory must not cost the user their
+rows.
 """
 
 import os

@@ -1,4 +1,8 @@
-"""Validates a Python project and its options, and selects the files to upload."""
+"""Validates a Python project and its options, and selects the files to upload.
+
+The options go inside the archive, whose digest already decides request ids, retries and interpreter reuse. A script
+takes only the modules next to it, because its directory is often a home directory.
+"""
 
 from __future__ import annotations
 

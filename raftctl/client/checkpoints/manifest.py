@@ -5,6 +5,9 @@ The contents of entries are concatenated in blobs. The *main blob*, which every 
     the pickle, if any | small entries | the manifest | a unique tag | the manifest's offset and size | MAGIC
 
 The other blobs are *parts*, which later saves reuse while their entries are unchanged.
+
+With one blob per file, a save's log entry could list 100,000 of them. The tag keeps anything else from having the same
+digest, so a replaced checkpoint can be deleted immediately.
 """
 
 from __future__ import annotations

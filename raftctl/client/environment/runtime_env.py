@@ -6,6 +6,9 @@ On a local cluster, ``shell`` and ``python`` tasks inherit everything, including
 machines have different software and paths, so tasks there inherit only `FORWARDED_VARIABLES`, the time zone, the local
 Python modules, and the working directory if it is on a network file system. Other task kinds receive only
 `Submission.env`. ``raftctl.calls.capture.call_env`` adds what only Python calls inherit.
+
+A local directory is not inherited by path: machines provisioned from one image have identical paths, under which a task
+would find stale files.
 """
 
 from __future__ import annotations

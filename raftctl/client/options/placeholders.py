@@ -2,6 +2,8 @@
 
 An unknown placeholder would reach every task unchanged: ``mv {f} {f%.fq}.fastq`` would leave one file. So braces are
 rejected unless they are a known placeholder or match the allowlist below. Ambiguous forms do not belong on it.
+
+Only the client validates braces, so that stored tasks and their retries keep working.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Finds the shell variables that a command reads but does not set, without parsing it.
 
 A name that also occurs as a bare word counts as set, which covers ``f=1``, ``for f in`` and ``read f`` alike.
+
+``set -u`` alone is not enough: it does not reach a child shell, and a failed ``$(basename $f)`` does not stop the
+enclosing command. Exporting the parameters instead would split file names, and let a CSV column replace ``PATH``.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 This is the only place that judges health. ``status``, ``doctor``, ``cluster wait``, ``node list`` and the dashboard
 present these findings. The codes are a stable interface, listed in ``docs/reference/health.md``.
+
+A starting slot, one slow fsync and event loop lag are only informational, or ``status --check`` would flap. A late
+heartbeat does not make a worker unreachable, or every overload would degrade the cluster.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,4 +1,7 @@
-"""Tells nodes how far a consumer has read the output of `complete_output` tasks, so that they can free it."""
+"""Tells nodes how far a consumer has read the output of `complete_output` tasks, so that they can free it.
+
+Having sent the output is not enough, because megabytes can be in flight when a connection breaks.
+"""
 
 from __future__ import annotations
 

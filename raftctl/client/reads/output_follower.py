@@ -6,6 +6,8 @@ order. After a poll, a task that is not done moves to one of these queues:
 - *idle*, if it is running, until the next tick moves it to *ready*;
 - *ready*, if it has finished or is writing quickly;
 - *failed*, if its output was unavailable. This queue has its own readers, so that a frozen node delays no other node.
+
+With a subscription instead, members would keep state per client, and rebuild it after every failover.
 """
 
 from __future__ import annotations

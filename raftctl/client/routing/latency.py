@@ -1,4 +1,7 @@
-"""Adapts timeouts to the measured latency between a client and its cluster. Performs no I/O."""
+"""Adapts timeouts to the measured latency between a client and its cluster. Performs no I/O.
+
+The estimate never rises, because a slow response may mean a busy node, which must not slow down failover.
+"""
 
 import math
 import time

@@ -1,4 +1,8 @@
-"""Concurrent status queries to all nodes."""
+"""Concurrent status queries to all nodes.
+
+A timeout does not mean that a node is down. Only a refused connection or a local process's exit shows that, and a
+member's probe overrides that of the client, which may be behind a tunnel.
+"""
 
 from __future__ import annotations
 

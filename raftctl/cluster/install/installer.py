@@ -1,4 +1,8 @@
-"""Runs `raftctl.cluster.install.host_script` on a cluster's hosts."""
+"""Runs `raftctl.cluster.install.host_script` on a cluster's hosts.
+
+Every host installs with uv, whatever Python it has. The client's pip would refuse an old Python, so those hosts would
+need uv anyway.
+"""
 
 import asyncio
 import json

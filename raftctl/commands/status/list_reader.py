@@ -1,4 +1,7 @@
-"""Reads the part of a task list that surrounds the selection in ``raftctl status --watch``."""
+"""Reads the part of a task list that surrounds the selection in ``raftctl status --watch``.
+
+Paging by offset would lose the selection, because rows shift whenever a task finishes.
+"""
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing

@@ -2,6 +2,9 @@
 
 In ``raftctl run --each-line files.txt 'sort {} | uniq'``, the shell must not interpret file names: it would split ``a
 b.txt`` and execute the command in ``$(id).txt``. Such values are passed in environment variables instead.
+
+bash and zsh still evaluate a variable's contents in some contexts, such as arithmetic, and there is no telling which
+value reaches one: ``x={}; echo $((x))``. If a command line has such a context, every value that it uses is validated.
 """
 
 import re

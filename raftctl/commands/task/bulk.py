@@ -1,4 +1,8 @@
-"""Helpers for commands that modify many tasks and jobs, such as ``cancel``."""
+"""Helpers for commands that modify many tasks and jobs, such as ``cancel``.
+
+A resent ``Cancel`` omits what its first copy cancelled, so its count is a lower bound. The job's total would be wrong
+too: it includes earlier cancellations, and omits tasks that are still stopping.
+"""
 
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -9,6 +9,8 @@ A message is JSON, split into *marked lines* in the style of RFC 7464::
 
 A line fits in one atomic pipe write, so threads and forked children can interleave lines but not corrupt them. WRITER
 is the thread id. JSON escapes control characters, so a fragment has no delimiter. Anything else is ordinary output.
+
+As part of the result, output would arrive late, and put printed secrets into backups.
 """
 
 from __future__ import annotations

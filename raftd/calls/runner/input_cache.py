@@ -2,6 +2,8 @@
 
 raftd hashes a blob's file before every use, which costs more than many calls do. The cache holds the verified bytes,
 not the unpickled objects, so each call still gets its own copy.
+
+Copy-on-write mappings would work only for arrays on Linux, and are slower if a call touches all the data.
 """
 
 from __future__ import annotations

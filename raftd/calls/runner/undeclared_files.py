@@ -1,4 +1,7 @@
-"""Reports the files that calls leave in a temporary working directory, or in the temporary copy of their code."""
+"""Reports the files that calls leave in a temporary working directory, or in the temporary copy of their code.
+
+The copy is polled, because inotify needs Linux, and each interpreter would take one of the user's 128 instances.
+"""
 
 from __future__ import annotations
 

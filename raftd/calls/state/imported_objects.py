@@ -1,4 +1,8 @@
-"""Gives a module's object the state of the submitter's copy, so that it keeps its identity."""
+"""Gives a module's object the state of the submitter's copy, so that it keeps its identity.
+
+A separate copy would, for example, give every call the same random number. Pickling the object by reference would lose
+``cfg.lr = 0.1``.
+"""
 
 from __future__ import annotations
 

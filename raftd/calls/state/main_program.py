@@ -285,7 +285,10 @@ PROCESS = CallProcess()
 def set_max_tasks_per_child(
     count: int, initializer: Callable[..., object] | None, initargs: tuple[Any, ...]
 ) -> object:
-    """Limit this interpreter to `count` tasks, then call the executor's initializer, which may be ``async``."""
+    """Limit this interpreter to `count` tasks, then call the executor's initializer, which may be ``async``.
+
+    The limit travels as an initializer, because a node that lacks this function fails, but would ignore a new field.
+    """
     SETUP.max_tasks = count
     return None if initializer is None else invoke(initializer, *initargs)
 

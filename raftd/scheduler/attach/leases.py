@@ -9,7 +9,7 @@ monotonic clock, in milliseconds; timestamps from different machines are never c
 - Liveness: a new leader grants every node a full lease, starting when it applies its first entry.
 
 A long-running attempt also has its own lease, which outlasts the node lease and follows the same rules
-(docs/internals/decisions/scheduling.md).
+(docs/internals/decisions.md#a-long-attempt-has-a-lease-of-its-own).
 """
 
 from __future__ import annotations

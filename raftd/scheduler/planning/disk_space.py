@@ -8,6 +8,9 @@ The estimate can be too low, as under a quota, or when nodes share a disk. Each 
 for that owner's tasks that need at least half as much, with exponential backoff. That bounds the rate of refusals per
 node and owner.
 
+Disk space is no resource request: users would have to add up their inputs, and the state would have to follow every
+other writer on the disk.
+
 This state is not replicated. All times are cluster times.
 """
 

@@ -8,6 +8,9 @@ inputs fail too, so a node is judged by its *streak* of consecutive failures:
 - After ``MAX_FAILURES`` failures as a suspect, it is *excluded*, with exponential backoff.
 - A node that cannot load a call because a module is missing is excluded immediately.
 
+Spark's ``excludeOnFailure`` has a fixed threshold, which would keep excluding healthy nodes in a sweep where half of
+the inputs are bad. Excluding a node for all work would let one user's bad inputs take it from everyone.
+
 This state is not replicated; a new leader relearns it. All times are cluster times.
 See docs/reference/failures.md for the whole failure policy.
 """

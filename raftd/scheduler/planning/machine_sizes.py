@@ -1,5 +1,8 @@
 """Compares machines by memory, so that an OOM victim reaches a larger one before it fails.
 
+A victim has too few attempts to try the sizes in ascending order, so it waits for the largest machines. The wait is
+bounded, because it may fit where it was, and a large machine may run a service.
+
 See docs/reference/failures.md for the whole failure policy.
 """
 

@@ -5,6 +5,8 @@ occupied slots, so larger nodes receive more tasks. Ties are broken by name.
 
 All tasks in a class share their candidates. Without label constraints, candidates are read lazily from a load-ordered
 index. With them, the label index yields the few matching nodes.
+
+Data locality is ignored: in a small cluster, most tasks run on a node with a replica anyway.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ tasks must hold the memory, so the throttle becomes *exclusive* for a while: it 
 Tasks that are blocked on other tasks do not count, which prevents deadlocks. Nor do tasks that outlast a drain timeout:
 they may be services that never finish. Running victims have no such timeout.
 
+The limit is stored in the victim, so it survives a failover and needs no command to lift it. Giving the victim more
+slots instead would do nothing for one-slot nodes that share a machine's memory.
+
 See docs/reference/failures.md for the whole failure policy.
 """
 

@@ -1,4 +1,8 @@
-"""Resolves a name to submissions (``state.name_index``). The cost does not depend on the number of queued tasks."""
+"""Resolves a name to submissions (``state.name_index``). The cost does not depend on the number of queued tasks.
+
+Commands then act on ids, so that a resent request cannot affect newer work. The newest match alone is not enough:
+waiting for a loop of submissions under one name would report success early.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Per-task uploads in job arrays. Each task's spec lists only the shared files and its own."""
+"""Per-task uploads in job arrays. Each task's spec lists only the shared files and its own.
+
+Packing them into archives would make each task fetch its neighbours' files, and keep a retry from replacing one.
+"""
 
 from __future__ import annotations
 

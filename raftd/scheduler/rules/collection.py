@@ -2,6 +2,9 @@
 
 Uncollected work is never evicted, so its budget is enforced at admission. Only finished tasks count, and accepted
 tasks always run, so an owner can exceed the budget by what the queue holds.
+
+Only the client collects, after it has written what it read. A read on the server may be a viewer's, or never reach a
+disk.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 An attempt can have more calls than one log entry may update. The rules therefore only add it to
 ``State.failed_parents``, which turns its unfinished calls into *orphans*. An orphan cannot start, and the planner
 cancels it. The attempt leaves the set when its last call finishes.
+
+The client's claim of a parent is not authenticated, because a false one can cancel only the claimant's own call.
 """
 
 from __future__ import annotations

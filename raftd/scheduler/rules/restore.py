@@ -2,6 +2,9 @@
 
 The old cluster may still be running, and tasks may have finished since the backup. The new cluster therefore fences off
 all old nodes and attempts, and runs nothing until an operator uncordons its nodes.
+
+Task ids skip ahead with the backup's age, because applications store ids that the backup cannot know. A fixed gap would
+give two restores the same ids, and a random one would make them too long to type.
 """
 
 from __future__ import annotations

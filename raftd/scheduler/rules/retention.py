@@ -9,6 +9,9 @@ Uncollected work is exempt (``rules.collection``). Other finished tasks are evic
 
 Eviction is incremental: each log entry has a budget, which bounds its apply time. It is also deterministic, depending
 only on the state and the entry.
+
+Queued tasks have a separate budget, or yesterday's results would block today's submissions. Running jobs are not exempt
+from the count and size limits, or a huge one would evict every other job as soon as it finished.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""What a retry changes in its tasks: their memory request, run timeout, files and checkpoint."""
+"""What a retry changes in its tasks: their memory request, run timeout, files and checkpoint.
+
+Success is final, so a rerun with the wrong file cannot be undone. Ambiguous replacements are therefore rejected.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Their common fields are then stored and validated once. A merged command is equivalent to applying its submissions in
 sequence, each with its own request id, reply and task, so the leader is free to choose the batch boundaries.
+
+The leader merges rather than the client, so that a small request cannot be amplified into many large tasks.
 """
 
 from __future__ import annotations

@@ -164,6 +164,8 @@ def early_stop_ms(node: Node, task_class: TaskClass) -> int:
 
     That is the task's grace period, but at most half of the worker's lifetime, so that the task makes progress. A task
     with a run timeout is exempt, because it is placed only where both its timeout and its grace period fit.
+
+    The leader decides this, because its planner would otherwise assign tasks that the worker refuses.
     """
     return 0 if task_class.time_ms else min(task_class.grace_ms, node.lifetime_ms // 2)
 

@@ -1,4 +1,7 @@
-"""Index entries for concurrency limits: named ones (``--limit``), and a job's own (``--max-running``)."""
+"""Index entries for concurrency limits: named ones (``--limit``), and a job's own (``--max-running``).
+
+A job's limit is not in its tasks' spec, or every job would be a class of its own, which each plan visits.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The sorted set that the indexes are built from."""
+"""The sorted set that the indexes are built from.
+
+sortedcontainers lacks two of its operations: inserting a run of ids as a block, and skipping subsets by binary search.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,12 @@
 """Splits a cancellation, pause or priority change into log entries that each change few tasks.
 
 Applying an entry blocks the event loop, and a leader that sends no heartbeats for a second is replaced. Two changes
-cannot be split, because the rules would then give other results (docs/internals/decisions/scheduling.md):
+cannot be split, because the rules would then give other results:
 
 - Cancelling a task or job cancels all of its dependents in the same entry.
 - Cancelling a large array cancels up to ``Settings.array_window`` records at once.
+
+No task is placed until the last entry is applied, because a cancellation can free a slot or resolve a dependency.
 """
 
 from __future__ import annotations

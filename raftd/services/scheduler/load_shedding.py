@@ -1,4 +1,9 @@
-"""Limits the submitted tasks that the leader has in flight (docs/internals/decisions/scheduling.md)."""
+"""Limits the submitted tasks that the leader has in flight.
+
+One request can create one task or 20,000, so counting requests would not protect it. Requests wait briefly in FIFO
+order before they are rejected. Otherwise the admitted clients would resubmit while the others back off, and starve
+them.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 They could corrupt later attempts or overlap with the task's own retry, so the interpreter is then replaced. Whatever
 already existed when the attempt began does not count. Neither do native threads, such as a BLAS pool.
+
+Replacing the interpreter after every failure would make a map with many bad items keep reloading its model.
 """
 
 from __future__ import annotations

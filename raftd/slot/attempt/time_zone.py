@@ -1,4 +1,7 @@
-"""Detects a remote submitter's time zone that this node lacks. The C library would silently use UTC."""
+"""Detects a remote submitter's time zone that this node lacks. The C library would silently use UTC.
+
+The zone travels by name, because the rule at the end of a copied ``/etc/localtime`` is wrong for past dates.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,10 @@
 """Records that SIGTERM reached an interpreter, whichever Python handler is installed.
 
 Every SIGTERM handler is wrapped as it is installed. Tasks never see the wrapper: ``signal.signal`` and
-``signal.getsignal`` return their own handlers. See "SIGTERM is recorded" in ``docs/internals/decisions/execution.md``.
+``signal.getsignal`` return their own handlers.
+
+Slurm and systemd signal all of a node's processes, in any order, so a function may save and return partial work before
+raftd has its own signal. ``signal.set_wakeup_fd`` could not record that, because asyncio replaces the descriptor.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Tells from their open files whether a program's leftover processes are still working for it (Linux only)."""
+"""Tells from their open files whether a program's leftover processes are still working for it (Linux only).
+
+A shell does not wait for the ``gzip`` in ``tee >(gzip > all.gz)``, and killing it would truncate the file. But waiting
+for every process, or for all that hold stdout, would hang on ``ssh-agent`` or ``Xvfb &``.
+"""
 
 from __future__ import annotations
 

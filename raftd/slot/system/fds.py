@@ -1,4 +1,7 @@
-"""Controls pipes and other file descriptors. Functions marked "Linux only" are no-ops elsewhere."""
+"""Controls pipes and other file descriptors. Functions marked "Linux only" are no-ops elsewhere.
+
+Linux limits the total capacity of a user's pipes, so a pipe is enlarged only while its task floods it.
+"""
 
 from __future__ import annotations
 

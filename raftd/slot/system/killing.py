@@ -1,6 +1,9 @@
 """Signals processes and kills process trees.
 
 Killing a tree races with fork, so callers repeatedly scan the process table and kill until nothing is left.
+
+Building a process table allocates memory, which stalls in a cgroup above ``memory.high``. The supervisor therefore
+kills the processes that it knows before it scans.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Reads the process table, from /proc or else from ps."""
+"""Reads the process table, from /proc or else from ps.
+
+Slots must keep their imports cheap, so this does not use psutil.
+"""
 
 from __future__ import annotations
 

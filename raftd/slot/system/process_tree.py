@@ -2,6 +2,8 @@
 
 A process joins a tree only by being created in it, and the kernel allocates pids in ascending order. It therefore
 suffices to read the known members, and the pids that were allocated since the last poll.
+
+Each slot polls its own tree, so that enforcing a memory limit does not depend on a responsive raftd.
 """
 
 from __future__ import annotations

@@ -71,7 +71,7 @@ EXEMPT = {
     "Scheduler/SetCheckpoint parts": "only a running attempt may send it, and the rule rejects more than MAX_PARTS",
 }
 
-# The documented exceptions to the bounds (docs/internals/decisions/scheduling.md). The cases below avoid them:
+# The documented exceptions to the bounds. The cases below avoid them:
 #
 # - One job of any size can be retried, with or without overrides, and is read in one step.
 # - A request creates up to ``MAX_TASKS`` tasks, and each array or graph in one step.

@@ -198,7 +198,7 @@ MUTANTS = (
     ),
     Mutant(
         "do not report the commit of a change to candidates",
-        "a node that knows that a change is committed reports it to candidates (docs/internals/decisions/raft.md)",
+        "a node that knows that a change is committed reports it to candidates (docs/internals/decisions.md)",
         (
             Edit(
                 ELECTION,
@@ -212,7 +212,7 @@ MUTANTS = (
     ),
     Mutant(
         "ignore the commit in a rejection with a lower term",
-        "a removed node with a lower term reports that its removal is committed (docs/internals/decisions/raft.md)",
+        "a removed node with a lower term reports that its removal is committed (docs/internals/decisions.md)",
         (
             Edit(
                 CORE,
@@ -225,7 +225,7 @@ MUTANTS = (
     ),
     Mutant(
         "restart with the configuration before a committed change",
-        "a log with two changes proves that the first is committed (docs/internals/decisions/raft.md)",
+        "a log with two changes proves that the first is committed (docs/internals/decisions.md)",
         (Edit("raftd/raft/raft_state.py", "        self.log.commit_changes_except_last()\n", ""),),
         checks=DEFAULT_CHECKS,
         focus="changing members",

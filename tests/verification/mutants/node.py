@@ -323,7 +323,7 @@ MUTANTS = (
     ),
     Mutant(
         "use the leader's wall clock for the cluster time",
-        "the cluster time does not depend on wall clocks (docs/internals/decisions/storage.md)",
+        "the cluster time does not depend on wall clocks (docs/internals/decisions.md)",
         (
             Edit(
                 "raftd/node/clock.py",

@@ -159,7 +159,7 @@ class Operator:
         """Return the nodes that have not applied their own removal.
 
         A removed node may be the only one to know that its removal is committed, and must then inform its peers
-        (docs/internals/decisions/raft.md). It is therefore shut down only once a peer has applied the removal.
+        (docs/internals/decisions.md). It is therefore shut down only once a peer has applied the removal.
         """
         return [host for host in self._world.hosts if host.store_id not in host.state.removed_stores]
 
