@@ -212,7 +212,7 @@ def _declare_option(
 
 def build_global_parameters() -> list[Any]:
     """Build fresh parameters for the global options. They populate `GlobalOptions`, not the command's arguments."""
-    formats = "table, wide, json, name, or csv (task list, result)."
+    formats = "table, wide, json, name; csv where supported."
     declarations = {
         "cluster": _declare_option("--cluster", "-c", metavar="NAME", help="Use the cluster of this name."),
         "join_file": _declare_option("--join-file", metavar="FILE", help="Connect with this join file."),

@@ -52,7 +52,7 @@ _HELP_SECTIONS = {
         "blob": CommandEntry("blob", "Upload, download and manage files"),
         "checkpoint": CommandEntry("checkpoint", "Save and restore a long task's state"),
     },
-    "Clusters": {
+    "Clusters and setup": {
         "cluster": CommandEntry("cluster.command", "Manage clusters; start with: raftctl cluster up -n 5"),
         "node": CommandEntry("node.command", "List, add, remove, start, stop and drain nodes"),
         "pool": CommandEntry("pool.command", "Autoscale workers on Slurm or Kubernetes"),
@@ -61,16 +61,14 @@ _HELP_SECTIONS = {
         "doctor": CommandEntry("doctor", "Diagnose problems with this machine and the cluster"),
         "settings": CommandEntry("settings", "Show or change cluster settings"),
         "backup": CommandEntry("backup", "Back up tasks, inputs and results"),
+        "version": CommandEntry("version", "Show client and node versions"),
+        "completion": CommandEntry("completion", "Print a shell completion script"),
     },
     "Raft and fault injection": {
         "raft": CommandEntry("raft", "Show terms, logs and members; transfer leadership"),
         "kill": CommandEntry("node.chaos", "Simulate a node crash with SIGKILL", "kill"),
         "partition": CommandEntry("node.chaos", "Simulate a network partition", "partition"),
         "heal": CommandEntry("node.chaos", "Remove simulated partitions", "heal"),
-    },
-    "Other commands": {
-        "completion": CommandEntry("completion", "Print a shell completion script"),
-        "version": CommandEntry("version", "Show client and node versions"),
     },
 }
 

@@ -37,6 +37,15 @@ def test_help_describes_every_command_with_common_ones_first(
     assert set(GLOBAL_OPTIONS) <= {*re.findall(r"[\w-]+", out)}
 
 
+def test_help_fits_on_one_screen(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    _, out, _ = invoke(capsys, "--help")
+
+    lines = out.splitlines()
+    assert len(lines) <= 50
+    assert max(map(len, lines)) <= 80
+
+
 def test_every_command_has_a_help_text(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
