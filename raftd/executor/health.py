@@ -3,7 +3,7 @@
 A node with a broken disk fails tasks quickly, so it is always free and would drain the queue. An I/O error alone proves
 nothing, though: one oversized input would disable every node in turn.
 
-See docs/reference/failures.md for the failure policy.
+See docs/guide/failures.md for the failure policy.
 """
 
 from __future__ import annotations

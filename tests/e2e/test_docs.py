@@ -76,9 +76,13 @@ def test_cheat_sheet_examples(home: Path, tmp_path: Path) -> None:
 
 @pytest.mark.nightly  # its commands need half a minute of CPU time
 @pytest.mark.timeout(900)
-def test_programs_guide_examples(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_line_guide_examples(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # the guide assumes no GPUs
-    replay_steps(parse_steps(ROOT / "docs/guide/programs.md"), home, tmp_path)
+    # The first page starts the cluster. Each page must work in an empty directory.
+    for page in ("programs", "arrays", "tasks", "files", "environments", "scheduling", "resources"):
+        directory = tmp_path / page
+        directory.mkdir()
+        replay_steps(parse_steps(ROOT / f"docs/guide/{page}.md"), home, directory)
 
 
 @pytest.mark.timeout(600)

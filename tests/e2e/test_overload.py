@@ -140,7 +140,7 @@ async def test_job_survives_8000_submissions_in_flight(members: ProcessCluster, 
 async def test_job_survives_cancellation_of_long_chain(
     members: ProcessCluster, lease_ms: int, length: int, may_kill: bool
 ) -> None:
-    """The longer chain blocks each member for over half a lease: the limit in docs/reference/scheduling.md."""
+    """The longer chain blocks each member for over half a lease: the limit in docs/guide/scheduling.md."""
     async with connect(members) as client:
         root = last = (await client.submit(DELAYED_TASK)).task_id
         for _ in range(length // GRAPH_SIZE):

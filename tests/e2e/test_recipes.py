@@ -149,7 +149,7 @@ def test_unfinished_tasks_rerun_with_corrected_command(make_cluster: ClusterFact
     # The guide cancels the job, and sorts each unsuccessful task's file into FILE.sorted.
     for name in "abcd":
         (tmp_path / name).touch()
-    section = parse_steps(ROOT / "docs/guide/programs.md", "Correcting a job")
+    section = parse_steps(ROOT / "docs/guide/tasks.md", "Correcting a job")
     replay_steps(
         [Command(step.line, output="...\n") for step in section if isinstance(step, Command)],
         cluster.home,

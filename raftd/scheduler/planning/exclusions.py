@@ -12,7 +12,7 @@ Spark's ``excludeOnFailure`` has a fixed threshold, which would keep excluding h
 the inputs are bad. Excluding a node for all work would let one user's bad inputs take it from everyone.
 
 This state is not replicated; a new leader relearns it. All times are cluster times.
-See docs/reference/failures.md for the whole failure policy.
+See docs/guide/failures.md for the whole failure policy.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A victim has too few attempts to try the sizes in ascending order, so it waits for the largest machines. The wait is
 bounded, because it may fit where it was, and a large machine may run a service.
 
-See docs/reference/failures.md for the whole failure policy.
+See docs/guide/failures.md for the whole failure policy.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ they may be services that never finish. Running victims have no such timeout.
 The limit is stored in the victim, so it survives a failover and needs no command to lift it. Giving the victim more
 slots instead would do nothing for one-slot nodes that share a machine's memory.
 
-See docs/reference/failures.md for the whole failure policy.
+See docs/guide/failures.md for the whole failure policy.
 """
 
 from __future__ import annotations

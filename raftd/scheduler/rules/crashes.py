@@ -1,7 +1,7 @@
 """Classifies crashes: which ones are deterministic, and how an OOM kill lowers a machine's concurrency.
 
 ``occupy_vacate.settle`` applies these rules, and ``planning.throttle`` enforces the resulting limits.
-See docs/reference/failures.md for the whole failure policy.
+See docs/guide/failures.md for the whole failure policy.
 """
 
 from __future__ import annotations

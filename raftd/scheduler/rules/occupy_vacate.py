@@ -77,7 +77,7 @@ from raftd.spec.resources import MAX_MEMORY_MIB, MIB, Resources
 
 
 # The tables and functions up to ``occupy`` change no records. ``settle`` derives a task's next state from the
-# attempt's outcome, any stop request, and the task's failure and crash counts. docs/reference/failures.md specifies
+# attempt's outcome, any stop request, and the task's failure and crash counts. docs/guide/failures.md specifies
 # the policy.
 
 TRANSITIONS: Mapping[TaskState, tuple[TaskState, ...]] = MappingProxyType(

@@ -1,4 +1,4 @@
-"""The first table of docs/reference/failures.md is true, and the parts of the policy do not defeat each other."""
+"""The policy table of docs/guide/failures.md is true, and the parts of the policy do not defeat each other."""
 
 import re
 from collections.abc import Callable
@@ -164,7 +164,7 @@ class Row(NamedTuple):
 
 
 def read_rows() -> list[Row]:
-    text = (ROOT / "docs/reference/failures.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/guide/failures.md").read_text(encoding="utf-8")
     rows = re.findall(r"(?m)^\| \*\*(.+?)\*\*[^|]*\| (.+) \|$", text)
     return [Row(cause, *cells.split(" | ")) for cause, cells in rows]
 
