@@ -30,7 +30,6 @@ include_patterns = [
     "docs/**.rst",
     "contrib/**README.md",
     "protos/README.md",
-    "tests/README.md",
 ]
 exclude_patterns = [".*", "**/.*", "build", "venv"]
 

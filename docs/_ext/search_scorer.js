@@ -1,7 +1,7 @@
 // Ranks search results. Sphinx gives most pages the same score, and would then list them alphabetically.
 var Scorer = {
   score: ([page, , , , score, , kind]) => {
-    if (/^(docs\/internals\/|docs\/CONTRIBUTING|tests\/|ARCHITECTURE|CHANGELOG)/.test(page)) {
+    if (/^(docs\/internals\/|docs\/CONTRIBUTING|ARCHITECTURE|CHANGELOG)/.test(page)) {
       return kind === "title" ? score : score / 4;
     }
     if (kind === "title") return score + 10; // a heading contains the whole query

@@ -1,4 +1,4 @@
-"""The leader's node, attempt and client leases (docs/internals/attach.md)."""
+"""The leader's node, attempt and client leases (docs/internals/scheduler.md)."""
 
 from __future__ import annotations
 

@@ -442,7 +442,7 @@ class SchedulerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Attach(self, request_iterator, context):
-        """The stream between an executor and the leader; see docs/internals/attach.md. Nodes only.
+        """The stream between an executor and the leader; see docs/internals/scheduler.md. Nodes only.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -99,7 +99,7 @@ class SchedulerStub:
     node, which waits while an attached client is behind.
     """
     Attach: _aio.StreamStreamMultiCallable[_scheduler_pb2.AttachUp, _scheduler_pb2.AttachDown]
-    """The stream between an executor and the leader; see docs/internals/attach.md. Nodes only."""
+    """The stream between an executor and the leader; see docs/internals/scheduler.md. Nodes only."""
 
 class SchedulerServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -378,6 +378,6 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _abc.AsyncIterator[_scheduler_pb2.AttachUp],
         context: _aio.ServicerContext[_abc.AsyncIterator[_scheduler_pb2.AttachUp], _abc.AsyncIterator[_scheduler_pb2.AttachDown]],
     ) -> _abc.AsyncIterator[_scheduler_pb2.AttachDown]:
-        """The stream between an executor and the leader; see docs/internals/attach.md. Nodes only."""
+        """The stream between an executor and the leader; see docs/internals/scheduler.md. Nodes only."""
 
 def add_SchedulerServicer_to_server(servicer: SchedulerServicer, server: _aio.Server) -> None: ...

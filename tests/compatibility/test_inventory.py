@@ -56,9 +56,7 @@ def assert_compatible(released: Inventory, current: Inventory, *, may_move: bool
 
 
 def test_release_version_has_fixtures() -> None:
-    assert ".dev" in __version__ or __version__ in map(str, RELEASES), (
-        "see docs/internals/recipes.md#releasing"
-    )
+    assert ".dev" in __version__ or __version__ in map(str, RELEASES), "see docs/CONTRIBUTING.md#releasing"
 
 
 def test_protobuf_descriptors_are_compatible(release: Release) -> None:

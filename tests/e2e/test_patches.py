@@ -1,4 +1,4 @@
-"""docs/internals/patches.md lists what distinguishes a call's interpreter from a plain one."""
+"""docs/internals/execution.md lists what distinguishes a call's interpreter from a plain one."""
 
 import json
 import re
@@ -12,7 +12,7 @@ from tests.e2e.differential.process_pool import POOL
 from tests.support import ROOT, repository_files
 from tests.support.process_cluster import ProcessCluster
 
-PAGE = ROOT / "docs/internals/patches.md"
+PAGE = ROOT / "docs/internals/execution.md"
 
 # A root handler makes the interpreter install its own.
 PROGRAM = """

@@ -1,11 +1,18 @@
-"""Documentation conventions: working links and complete indexes."""
+"""Documentation conventions: working links, complete indexes, and no history."""
 
 import re
 from pathlib import Path
 
 import pytest
 
-from tests.project.source_files import ROOT, assert_none, read_lines, relative_name, text_files
+from tests.project.source_files import (
+    ROOT,
+    assert_none,
+    lines_matching,
+    read_lines,
+    relative_name,
+    text_files,
+)
 
 pytestmark = pytest.mark.static
 
@@ -58,3 +65,15 @@ def test_referenced_documents_exist() -> None:
 def test_contrib_index_is_complete() -> None:
     listed = re.findall(r"\]\(([\w-]+)/README\.md\)", (ROOT / "contrib" / "README.md").read_text())
     assert set(listed) == {path.name for path in (ROOT / "contrib").iterdir() if path.is_dir()}
+
+
+def test_only_the_changelog_tells_history() -> None:
+    """Describe what a version's data or nodes are like as a present fact, such as "calls from 1.x lack it"."""
+    diary = re.compile(
+        r"\b(since|until|as of|(new|added|changed|deprecated) in) "
+        r"(version |release )?(format \d|[012]\.[\dx]+\b(?! ?m?s\b))"
+        r"|\b(it|that|this|they|we|which) used to\b|\bused to be\b|\bformerly\b",
+        re.IGNORECASE,
+    )
+    paths = [path for path in text_files() if not relative_name(path).startswith(("tests/", "CHANGELOG"))]
+    assert_none(lines_matching(diary, paths), "describe the present, and leave the history to the changelog")

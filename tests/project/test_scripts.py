@@ -77,7 +77,7 @@ def test_every_nightly_check_has_a_hosted_job_or_a_release_step() -> None:
     script = ROOT / "scripts/nightly"
     checks = re.findall(r"^check_(\w+)\(\)", script.read_text(), re.MULTILINE)
     hosted = subprocess.check_output([script, "--list-hosted"], text=True).split()
-    releasing = (ROOT / "docs/internals/recipes.md").read_text(encoding="utf-8").partition("## Releasing")[2]
+    releasing = (ROOT / "docs/CONTRIBUTING.md").read_text(encoding="utf-8").partition("## Releasing")[2]
     manual = re.findall(r"^\| `(\w+)` \|", releasing, re.MULTILINE)
     assert sorted(hosted + manual) == sorted(checks)
 

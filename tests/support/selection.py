@@ -1,4 +1,4 @@
-"""Pytest plugin that selects tests by level and skips those with missing requirements. See tests/README.md."""
+"""Pytest plugin that selects tests by level and skips those with missing requirements."""
 
 import importlib.util
 import os

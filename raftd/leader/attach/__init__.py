@@ -1,1 +1,1 @@
-"""The leader's side of the Attach protocol (docs/internals/attach.md)."""
+"""The leader's side of the Attach protocol (docs/internals/scheduler.md)."""

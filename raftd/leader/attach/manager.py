@@ -1,4 +1,4 @@
-"""Serves Attach streams on the leader, with one session per executor (docs/internals/attach.md).
+"""Serves Attach streams on the leader, with one session per executor (docs/internals/scheduler.md).
 
 A session sends only what the applied state assigns to its node, and turns the executor's reports into commands. All
 reported values are bounded before they are proposed, because the executor would endlessly resend one that the log

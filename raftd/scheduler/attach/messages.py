@@ -1,4 +1,4 @@
-"""Messages of the Attach protocol between an executor and the leader (docs/internals/attach.md).
+"""Messages of the Attach protocol between an executor and the leader (docs/internals/scheduler.md).
 
 Messages are plain records. ``raftd.codec.attach_messages`` converts them to the protobuf messages of the same names in
 ``protos/raftd/pb/scheduler.proto``.

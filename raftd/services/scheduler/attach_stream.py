@@ -19,7 +19,7 @@ from raftd.wire.stream import respond
 async def serve_executor(
     member: ServingMember, requests: AsyncIterator[pb.AttachUp], context: Context
 ) -> None:
-    """Serve one stream until it closes; see docs/internals/attach.md.
+    """Serve one stream until it closes; see docs/internals/scheduler.md.
 
     The protocol assumes reliable delivery, so an injected partition breaks the stream instead of dropping messages.
     """

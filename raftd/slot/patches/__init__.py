@@ -1,1 +1,1 @@
-"""Hooks that an interpreter installs in the standard library. docs/internals/patches.md lists these and all others."""
+"""Hooks that an interpreter installs in the standard library. docs/internals/execution.md lists all patches."""

@@ -227,7 +227,7 @@ def test_schema_is_compatible_with_released_formats(number: int) -> None:
     if number == FORMAT and not file.exists():
         assert not IS_RELEASE, (
             f"format {FORMAT} is under development, so set a version such as X.Y.0.dev0 (docs/internals/formats.md). "
-            "Only a release freezes it: see docs/internals/recipes.md#releasing"
+            "Only a release freezes it: see docs/CONTRIBUTING.md#releasing"
         )
         return
 

@@ -6,7 +6,7 @@ therefore never part of a state, and each link holds only the latest request fro
 That request can be delayed indefinitely, and is delivered again if its reply was lost. Only terms and proposals are
 bounded. States that differ only in node ids are merged (symmetry reduction).
 
-docs/internals/raft.md#model-checking lists the complete searches and what this model omits.
+docs/internals/testing.md#model-checking lists the complete searches and what this model omits.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 ``check`` scans every record of a state. ``check_entry`` examines one entry's effects, and is cheap enough for the
 simulator to run on every entry. Both trust the scheduler's own records; the simulator also compares those with
-independent models (see ``docs/internals/simulation.md``).
+independent models (see ``docs/internals/testing.md#deterministic-simulation``).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checks the ordering rules of docs/internals/attach.md on everything that a leader writes to an Attach stream."""
+"""Checks the ordering rules of docs/internals/scheduler.md on everything that a leader writes to an Attach stream."""
 
 from __future__ import annotations
 

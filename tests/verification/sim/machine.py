@@ -1,6 +1,7 @@
 """Simulated machine: its disk, clocks and supervisor, and the successive node processes that run on it.
 
-The components are real, but their wiring mirrors ``raftd.app`` instead of using it. See docs/internals/simulation.md.
+The components are real, but their wiring mirrors ``raftd.app`` instead of using it. See
+docs/internals/testing.md#deterministic-simulation.
 """
 
 from __future__ import annotations
