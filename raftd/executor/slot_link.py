@@ -36,6 +36,7 @@ from raftd.slot.protocol.attempt_queue import QueueWriter
 from raftd.slot.protocol.channel import Decoder, encode
 from raftd.slot.protocol.frames import KILLED_CHILDREN, BlobResponse, Frame, OutputPipes, StoreBlob
 from raftd.slot.system import fds, proc_table
+from raftd.spec.limits import STDOUT_RESULT_BYTES
 from raftd.spec.records import BlobRef
 
 log = logging.getLogger(__name__)
@@ -413,7 +414,9 @@ class BlobTransfers:
         self._holds.setdefault(link, ExitStack()).enter_context(self._source.hold(digest))
         self._serve(link, request_id, attempt, lambda: self._fetch(digest, attempt))
 
-    def store_blob(self, link: SlotLink, request: StoreBlob, attempt: AttemptState | None) -> None:
+    def store_blob(
+        self, link: SlotLink, request: StoreBlob, attempt: AttemptState | None, output: AttemptOutput | None
+    ) -> None:
         """Upload a file in the background and reply with its digest. Retries transient errors."""
         task_id = 0 if attempt is None else attempt.assignment.task_id
         is_partial = attempt is not None and attempt.is_storing_partial
@@ -424,6 +427,8 @@ class BlobTransfers:
             response = await self._put_file(request, task_id, is_partial)
             if request.is_intermediate and attempt is not None:
                 attempt.intermediate_blobs += (response.digest,)
+            if output is not None and output.stdout is not None:
+                response.has_unstored_stdout = output.stdout.size_bytes > STDOUT_RESULT_BYTES
             return response
 
         self._serve(link, request.request_id, blamed, store)

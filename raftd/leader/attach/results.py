@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -18,7 +18,7 @@ from raftd.scheduler.planning.disk_space import DiskTable
 from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.rules.occupy_vacate import validate_outputs, validate_result
 from raftd.scheduler.state.commands import SetWaiting, Vacate
-from raftd.scheduler.state.model import AttemptOutcome
+from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskState
 from raftd.scheduler.state.released_formats import reset_newer_fields
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
@@ -50,11 +50,11 @@ class ResultRecorder:
             if task is not None and any(a.token == report.token and a.node == name for a in task.attempts):
                 accepted.append(_verify_blobs(report, self._member.state))
             else:
-                unknown.append(report.token)
+                unknown.append(report)
         if unknown:
             log.warning("%s reported %d attempts not assigned to it; ignoring them", name, len(unknown))
             # Acknowledge anyway. An honest node ends up here if its task was evicted, and would keep resending.
-            session.push(AttachDown(recorded=tuple(unknown)))
+            self._acknowledge(session, unknown)
         return accepted
 
     async def record(self, session: Session, finished: Sequence[AttemptFinished]) -> None:
@@ -65,6 +65,7 @@ class ResultRecorder:
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
         self.disks.observe(state, finished, now_ms)
         finished = [self.exclusions.observe(state, report, now_ms) for report in finished]
+        reports = {report.token: report for report in finished}
         finished = await self._store_results(session, finished)
         vacates = reset_newer_fields(tuple(map(vacate_command, finished)), state.next_format)
         # Each batch fits in one log entry, and its acknowledgements fit in one message.
@@ -86,14 +87,19 @@ class ResultRecorder:
                         report.token,
                         reply.message,
                     )
-            session.push(AttachDown(recorded=tuple(report.token for report in batch)))
+            self._acknowledge(session, [reports[command.token] for command in batch])
+
+    def _acknowledge(self, session: Session, reports: Sequence[AttemptFinished]) -> None:
+        dropped = tuple(report.token for report in reports if _is_dropped(report, self._member.state))
+        session.push(AttachDown(recorded=tuple(report.token for report in reports), dropped=dropped))
 
     async def _store_results(
         self, session: Session, finished: Sequence[AttemptFinished]
     ) -> Sequence[AttemptFinished]:
         """Move results that are too large for the log into small blobs, and store ``inline_blobs`` with them.
 
-        On failure the affected reports are omitted, and the executor resends them a few seconds later.
+        On failure the affected reports are omitted, and the executor resends them a few seconds later. Those of stopped
+        or superseded attempts do not wait, but become cancellations.
         """
         results = {
             report.token: report.result
@@ -110,12 +116,11 @@ class ResultRecorder:
         except RaftdError as error:
             log.warning("failed to store %d results: %s", len(tokens), error.message)
             session.full_nodes |= dict.fromkeys(tokens, find_full_nodes(error))
-            return [report for report in finished if report.token not in tokens]
+            unaffected = [report for report in finished if report.token not in tokens]
+            return unaffected + _cancel_abandoned(finished, self._member.state)
         stored = dict(zip(results, refs[: len(results)], strict=True))
         return [
-            replace(report, result=stored.get(report.token, report.result), blob_locations=locations)
-            if report.token in tokens
-            else report
+            _with_locations(report, stored, locations) if report.token in tokens else report
             for report in finished
         ]
 
@@ -172,14 +177,50 @@ def to_cluster_time(report: AttemptFinished, clock_ms: int, now_ms: int) -> Atte
     )
 
 
+def _with_locations(
+    report: AttemptFinished, results: Mapping[FencingToken, BlobRef], locations: tuple[str, ...]
+) -> AttemptFinished:
+    """Update a report whose ``inline_blobs`` or result the leader has stored."""
+    blobs = report.inline_blobs
+    if blobs and report.token in results and isinstance(report.result, bytes):
+        blobs += (report.result,)  # see `Vacate.blob_locations`
+    result = results.get(report.token, report.result)
+    return replace(report, result=result, inline_blobs=blobs, blob_locations=locations)
+
+
+def _cancel_abandoned(reports: Iterable[AttemptFinished], state: State) -> list[AttemptFinished]:
+    """Return a cancellation for each report with ``inline_blobs`` whose attempt was stopped or superseded."""
+
+    def is_abandoned(report: AttemptFinished) -> bool:
+        task = state.tasks.get(report.task_id)
+        if task is None or task.current is None or task.current.token != report.token:
+            return True
+        return task.current.stopping in (StopReason.CANCELLED, StopReason.DRAINED)
+
+    return [
+        replace(report.without_data(), outcome=AttemptOutcome.CANCELLED, reason=None)
+        for report in reports
+        if report.inline_blobs and is_abandoned(report)
+    ]
+
+
+def _is_dropped(report: AttemptFinished, state: State) -> bool:
+    """See ``AttachDown.dropped``. The Vacate's reply cannot tell, because it also rejects a resent report."""
+    if not report.inline_blobs or report.outcome is not AttemptOutcome.SUCCEEDED:
+        return False
+    task = state.tasks.get(report.task_id)
+    return task is not None and (
+        task.state is not TaskState.SUCCEEDED or task.attempts[-1].token != report.token
+    )
+
+
 def _verify_blobs(report: AttemptFinished, state: State) -> AttemptFinished:
     """Check that a report references only blobs that it carries or its task has stored, or fail the attempt."""
     report = replace(report, blob_locations=())  # the locations of an executor's blobs are already in the log
     has_result_blob = isinstance(report.result, BlobRef)
     if not (report.output_files or has_result_blob or report.stored_stdout or report.inline_blobs):
         return report
-    # `blob_locations` would be recorded for a result that the leader has not stored.
-    if report.inline_blobs and (has_result_blob or sum(map(len, report.inline_blobs)) > MAX_REPORTED_BYTES):
+    if sum(map(len, report.inline_blobs)) > MAX_REPORTED_BYTES:
         return _without_result(report, Reason.of(ReasonCode.INVALID_RESULT))
     inline = {ref.digest: ref for ref in map(compute_ref, report.inline_blobs)}
     # Only these blobs are guaranteed to exist until the Vacate is applied.
@@ -208,7 +249,7 @@ def _verify_blobs(report: AttemptFinished, state: State) -> AttemptFinished:
 def _without_result(report: AttemptFinished, reason: Reason) -> AttemptFinished:
     if report.outcome is AttemptOutcome.SUCCEEDED:
         report = replace(report, outcome=AttemptOutcome.FAILED, reason=reason)
-    return replace(report, result=None, output_files=(), stored_stdout=None, inline_blobs=())
+    return report.without_data()
 
 
 def vacate_command(report: AttemptFinished) -> Vacate:

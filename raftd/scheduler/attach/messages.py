@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from raftd import __version__
 from raftd.base.formats import FORMAT
 from raftd.scheduler.state.model import AttemptOutcome, Checkpoint, JobId, StopReason, TaskId
@@ -146,6 +148,10 @@ class AttemptFinished(Message):
     stored_stdout: BlobRef | None = None
     inline_blobs: tuple[bytes, ...] = ()
 
+    def without_data(self) -> AttemptFinished:
+        """Return a copy that has no result, output files or stdout."""
+        return replace(self, result=None, output_files=(), stored_stdout=None, inline_blobs=())
+
 
 class AttachUp(Message):
     """Envelope from the executor to the leader. All fields are optional.
@@ -278,10 +284,15 @@ class Stop(Message):
 
 
 class AttachDown(Message):
-    """Envelope from the leader to the executor. All fields are optional, and are processed in declaration order."""
+    """Envelope from the leader to the executor. All fields are optional, and are processed in declaration order.
+
+    Attributes:
+        dropped: the ``recorded`` attempts that succeeded, but whose ``inline_blobs`` no task has retained.
+    """
 
     welcome: Welcome | None = None
     renewal: Renewal | None = None
     start: tuple[Assignment, ...] = ()
     stop: tuple[Stop, ...] = ()
     recorded: tuple[FencingToken, ...] = ()
+    dropped: tuple[FencingToken, ...] = ()

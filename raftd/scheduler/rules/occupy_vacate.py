@@ -443,10 +443,10 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     finished = finish_attempt(ctx, task, outcome, reason, result, outputs, times_ms, stats, stdout)
     if stats.usage is not None and task.job_id is not None:
         _add_usage(ctx, task.job_id, stats.usage)
-    if isinstance(finished.result, BlobRef):
-        record_locations(state, finished.result, command.blob_locations)
     if command.new_blobs:
         _record_new_blobs(state, finished, command)
+    elif isinstance(finished.result, BlobRef):
+        record_locations(state, finished.result, command.blob_locations)
     if attempt.node in state.under_replicated_output and command.started_at_ms and stats.may_have_output:
         state.under_replicated_output[attempt.node] += 1  # the member may be removed before its next handoff
     slots.remove(attempt.slots, task.id)

@@ -342,7 +342,7 @@ class Vacate(Record, tag=4):
     """Record an attempt's outcome and free its slots. Rejected unless the attempt is current and its token matches.
 
     Attributes:
-        blob_locations: the nodes that store ``new_blobs`` and the result, if the leader has stored them.
+        blob_locations: the nodes on which the leader has stored ``new_blobs`` or, if there are none, the result.
     """
 
     task_id: int

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from raftd.base.digests import digest_of
 from raftd.slot.attempt.stop_requests import StopListener
 from raftd.slot.patches import debugging
 from raftd.slot.protocol.channel import Channel
@@ -23,12 +25,19 @@ _FDS_CLOSED = "the task closed its slot's file descriptors"
 
 
 class BlobRequests:
-    """Blocking blob requests, for the main thread only. A stop request ends the wait with ``AttemptCancelled``."""
+    """Blocking blob requests, for the main thread only. A stop request ends the wait with ``AttemptCancelled``.
+
+    Attributes:
+        has_unstored_stdout: as in the latest ``BlobResponse``.
+    """
 
     def __init__(self, channel: Channel, run_dir: Path, stops: StopListener) -> None:
         self._channel = channel
         self._run_dir = run_dir
         self._stops = stops
+        self.has_unstored_stdout = False
+        self._inline_blobs: list[bytes] | None = None  # see `inline`
+        self._inline_free_bytes = 0
         self._request_count = 0
         self._early_requests: dict[Path, str] = {}  # see `start_storing`
         self._early_responses: dict[str, BlobResponse] = {}
@@ -42,7 +51,7 @@ class BlobRequests:
         """Block until raftd has stored a blob, and return its digest."""
         if isinstance(source, Path):
             try:
-                return self._store_file(source, is_temporary=False)
+                return self._try_inline(source) or self._store_file(source, is_temporary=False)
             except OSError as error:
                 raise type(error)(f"blob {source}: {error}") from error
         # The name is unique, because raftd may still claim the file of an interrupted request.
@@ -52,6 +61,25 @@ class BlobRequests:
             return self._store_file(path, is_temporary=True, is_intermediate=is_intermediate)
         finally:
             path.unlink(missing_ok=True)
+
+    @contextmanager
+    def inline(self, limit_bytes: int) -> Iterator[list[bytes]]:
+        """Within the block, `store` adds files to the yielded list instead of uploading them, up to this total size."""
+        self._inline_blobs, self._inline_free_bytes = [], limit_bytes
+        try:
+            yield self._inline_blobs
+        finally:
+            self._inline_blobs = None
+
+    def _try_inline(self, path: Path) -> str:
+        """Return a file's digest, or "" if it must be uploaded."""
+        if self._inline_blobs is not None:
+            with suppress(OSError), path.open("rb") as file:  # the upload reports the error
+                if len(data := file.read(self._inline_free_bytes + 1)) <= self._inline_free_bytes:
+                    self._inline_blobs.append(data)
+                    self._inline_free_bytes -= len(data)
+                    return digest_of(data)
+        return ""
 
     def start_storing(self, paths: Iterable[Path]) -> None:
         """Request small files' uploads ahead of `store`, so that they share their commits and replica writes."""
@@ -101,6 +129,7 @@ class BlobRequests:
                 connected = self._channel.receive()
         if was_interruptible:
             self._stops.enable_interrupts()
+        self.has_unstored_stdout = response.has_unstored_stdout
         if response.error:
             error_type = BlobUnavailable if response.retryable else OSError
             raise error_type(prefix + response.error)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from raftd.slot.attempt.stop_requests import StopListener
 from raftd.slot.protocol.channel import Channel
 from raftd.slot.protocol.frames import (
     AttemptReport,
+    OutputsHeld,
     OutputsKept,
     PartialFiles,
     RunRequest,
@@ -81,7 +82,7 @@ class OutputStorage:
             try:
                 outputs = files._find_outputs(request.outputs, context.workdir)
                 marker.set_outputs(outputs)
-                files._add_all(outputs, is_declared=bool(request.outputs), announce=self._blobs.start_storing)
+                self._add_outputs(request, context, outputs)
             except AttemptFailed:
                 raise
             except AttemptCancelled as error:
@@ -90,6 +91,27 @@ class OutputStorage:
                 raise OutputsNotStored(f"{error}{self._keep_outputs(request, context)}") from error
             finally:
                 self._blobs.discard_early_requests()
+
+    def _add_outputs(self, request: RunRequest, context: TaskContext, outputs: Mapping[str, Path]) -> None:
+        """Inline or upload the outputs, and hold them on this node if anything remains to be stored."""
+        from raftd.slot.attempt.outputs import is_small, link_outputs  # lazy: most tasks have no outputs
+
+        is_declared, inline_blobs = bool(request.outputs), []
+        self._blobs.has_unstored_stdout = False
+        if request.held_dir and is_small(outputs.values(), request.inline_output_bytes):
+            with self._blobs.inline(request.inline_output_bytes) as inline_blobs:
+                context.files._add_all(outputs, is_declared=is_declared)
+        else:
+            context.files._add_all(outputs, is_declared=is_declared, announce=self._blobs.start_storing)
+        if not (inline_blobs or self._blobs.has_unstored_stdout):
+            return
+        try:
+            link_outputs(outputs, Path(os.fsdecode(request.held_dir)))
+        except OSError:  # nothing would outlive a crash, so store them while the working directory exists
+            for data in inline_blobs:
+                self._blobs.store(data)
+        else:
+            self._channel.send(OutputsHeld(tuple(inline_blobs)))
 
     def has_partial_files(self, report: AttemptReport, *, in_setup: bool) -> bool:
         """Return whether to call ``store_partial_files``: the task's code ran and failed, and no outputs are stored."""

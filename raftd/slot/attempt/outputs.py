@@ -1,17 +1,25 @@
-"""Moves outputs that could not be stored out of ``work/``. raftd expires them (``raftd.executor.kept_outputs``)."""
+"""Takes outputs that are not stored out of ``work/``.
+
+raftd then owns them: see ``raftd.executor.held_outputs`` and ``raftd.executor.kept_outputs``.
+"""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable
+import stat
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Self
 
-from raftd.base.paths import is_symlink, lexists
+from raftd.base.paths import is_dir, is_file, is_symlink, lexists
+from raftd.base.tree_removal import remove_tree
 from raftd.files.trees import archive_entries
 
 MARKER_SUFFIX = ".storing"
+
+_ENTRY_BYTES = 512  # an archive entry's header
 
 
 class StoringMarker:
@@ -48,6 +56,51 @@ def read_marker(path: Path) -> tuple[Path, list[str] | None]:
     """Return a `StoringMarker`'s working directory, and its output names unless the list is incomplete."""
     workdir, *names = os.fsdecode(path.read_bytes()).split("\0")
     return (path.parent / workdir).resolve(), names[:-2] if names[-2:] == ["", ""] else None
+
+
+def is_small(paths: Iterable[Path], limit_bytes: int) -> bool:
+    """Return whether files and directories have at most this size. It visits only as many entries as could fit."""
+    pending, free_bytes = list(map(os.fspath, paths)), limit_bytes
+    try:
+        while pending and free_bytes >= 0:
+            if stat.S_ISDIR((status := os.stat(path := pending.pop())).st_mode):
+                with os.scandir(path) as entries:
+                    children = [entry.path for entry in islice(entries, free_bytes // _ENTRY_BYTES + 1)]
+                pending += children
+                free_bytes -= _ENTRY_BYTES * len(children)
+            else:
+                free_bytes -= status.st_size
+    except OSError:  # the upload handles it
+        return False
+    return free_bytes >= 0
+
+
+def link_outputs(outputs: Mapping[str, Path], destination: Path) -> None:
+    """Hard-link outputs into a new directory, or copy those that cannot be linked. Raises ``OSError``."""
+    try:
+        destination.mkdir(0o700, parents=True)
+        for name, path in outputs.items():
+            for entry, source in archive_entries(path, name).items():
+                if is_file(source):
+                    _link_or_copy(source, destination / entry)
+                elif is_dir(source):
+                    (destination / entry).mkdir(parents=True, exist_ok=True)
+    except OSError:
+        remove_tree(destination)
+        raise
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    if not is_dir(target.parent):
+        target.parent.mkdir(parents=True)
+    try:
+        os.link(source.resolve() if is_symlink(source) else source, target)
+    except FileExistsError:  # two outputs overlap
+        pass
+    except OSError:
+        import shutil  # lazy: slow, and rarely needed
+
+        shutil.copy2(source, target)
 
 
 def keep_outputs(workdir: Path, names: Collection[str] | None, destination: Path) -> None:

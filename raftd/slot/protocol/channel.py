@@ -27,6 +27,7 @@ from raftd.slot.protocol.frames import (
     OomQuery,
     OomResponse,
     OutputPipes,
+    OutputsHeld,
     OutputsKept,
     PartialFiles,
     ProcessExited,
@@ -57,6 +58,7 @@ _decoder = msgspec.msgpack.Decoder(
     | SlotReady
     | ProgressReport
     | FilePhase
+    | OutputsHeld
     | OutputsKept
     | SpaceClaimed
     | FetchBlob

@@ -69,6 +69,8 @@ class RunRequest(Frame, tag=1):
         stop_first: idle interpreters, in any slot, that must exit before the attempt starts.
         exit_grace_ms: the grace period for an idle interpreter's shutdown.
         kept_dir: where to move ``outputs`` if they cannot be stored.
+        held_dir: where to link them until raftd has no more to store; see ``OutputsHeld``. Empty to only upload them.
+        inline_output_bytes: outputs of up to this total size travel in the report.
         resume_from: the task's checkpoint, if any.
         keeps_partial_files, keeps_undeclared_files, layout, edition: as in ``Assignment``.
     """
@@ -105,6 +107,8 @@ class RunRequest(Frame, tag=1):
     stderr: str = ""
     exit_grace_ms: int = 0
     kept_dir: bytes = b""
+    held_dir: bytes = b""
+    inline_output_bytes: int = 0
     resume_from: ResumePoint | None = None
     keeps_partial_files: bool = False
     edition: Edition = Edition.V1
@@ -161,6 +165,7 @@ class BlobResponse(Frame, tag=3):
         path: the local path of a fetched blob.
         error: the error message; empty on success.
         retryable: whether the request may succeed later or on another node.
+        has_unstored_stdout: the program's stdout is too long for its record, and is stored after the slot's report.
     """
 
     request_id: str
@@ -168,6 +173,7 @@ class BlobResponse(Frame, tag=3):
     path: bytes = b""
     error: str = ""
     retryable: bool = False
+    has_unstored_stdout: bool = False
 
 
 class Continue(Frame, tag=4):
@@ -307,7 +313,7 @@ class AttemptReport(Frame, tag=21):
         only_status: the reason is a bare exit status, so raftd appends the last line of stderr.
         has_output: the pipes still hold output. The slot waits for ``Continue``, because nothing in a pipe marks the
             boundary between attempts.
-        output_files: the ``BlobRef`` fields of each output file, by name. The blobs are already stored.
+        output_files: the ``BlobRef`` fields of each output file, by name. They are stored, or in ``OutputsHeld``.
         killed: a one-line list of the leftover processes that the slot killed. raftd appends it to stderr and to the
             reason, regardless of the outcome.
         stats: forwarded to the leader.
@@ -346,6 +352,16 @@ class AttemptReport(Frame, tag=21):
     import_hints: ImportHints | None = None
     warning: str = ""
     git_ignored: tuple[str, ...] = ()
+
+
+class OutputsHeld(Frame, tag=42):
+    """The running attempt's outputs are linked into ``RunRequest.held_dir``, which raftd must keep or delete.
+
+    Attributes:
+        inline_blobs: the contents of those that were not uploaded.
+    """
+
+    inline_blobs: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=1000)]
 
 
 class StoringPartial(Frame, tag=40):

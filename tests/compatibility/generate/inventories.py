@@ -50,6 +50,7 @@ CONSTANTS = r"""
     spec.arrays:SLURM_\w+ spec.task_variables:(NOT_IN_BACKUP|BACKGROUND_JOB) spec.attempt_stats:(STAGING|STORING)
     spec.checkpoints:IN_CHUNK checkpoints.attempt:_KINDS checkpoints.download:PICKLE_NAME
     base.extras:INSTALLATIONS install.host_script:_BUILD_NAME discovery.cluster_paths:_INSTALLED
+    held_outputs:HELD_DIRECTORY
     kept_outputs:KEPT_DIRECTORY environment.projects:(HINTS|OPTIONS)_FILE missing_packages:IN_PROJECT_ATTRIBUTE
     environment.runtime_env:NO_DECIMAL_CONTEXT state.checksums:STATE_SUFFIX install.bundle:_MANIFEST
     spec.file_names:(MAP_INPUT|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|INDEX_SEPARATOR)

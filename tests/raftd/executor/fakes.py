@@ -122,6 +122,7 @@ class FakeLeader:
         self.recording = True
         self.welcoming = True
         self.timeout_s = WAIT_S
+        self.store_blob: Callable[[bytes], object] = lambda data: None
         self.rejection: Callable[[Hello], RaftdError | None] = lambda hello: None
         self.hellos: list[Hello] = []
         self.heartbeats: list[Heartbeat] = []
@@ -144,6 +145,8 @@ class FakeLeader:
             if self.recording:
                 for report in message.finished:
                     self.desired.pop(report.token, None)
+                    for data in report.inline_blobs:
+                        self.store_blob(data)
                 stream.push(AttachDown(recorded=tuple(report.token for report in message.finished)))
 
     def _welcome(self, stream: FakeStream, hello: Hello) -> None:
@@ -367,6 +370,7 @@ class ExecutorHarness(AbstractAsyncContextManager["ExecutorHarness"]):
         self.leaders = FakeLeaderWatcher((self.leader.name, "nowhere:1"))
         self.network = FakeNetwork(self.leader)
         self.store = FakeStore(directory)
+        self.leader.store_blob = self.store.add
         self.incarnations = IncarnationCounter()
         self.fatal: list[BaseException] = []
         settings = {"slots": 1, "slot_nice": 0, **settings}

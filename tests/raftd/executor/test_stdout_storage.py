@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftd.base.blob_files import HEADROOM_BYTES
 from raftd.blobs.ref import UploadStalled, compute_ref
-from raftd.executor import stdout_storage
+from raftd.executor import held_outputs
 from raftd.output.segments import SegmentWriter
 from raftd.scheduler.attach.messages import Assignment, AttachDown, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
@@ -55,7 +55,7 @@ async def test_size_decides_between_record_report_and_upload(tmp_path: Path) -> 
 
         long = await harness.run(program(3, "seq 500000"))
         assert (long.stored_stdout, long.inline_blobs) == (compute_ref(seq(500_000)), ())
-        assert list(harness.store.blobs.values()) == [seq(500_000)]
+        assert list(harness.store.blobs.values()) == [seq(2000), seq(500_000)]
         assert long.result == seq(500_000)[-4096:]
         assert log_bytes(harness) <= 3 * 2_048, "only heads and tails remain"
         assert harness.output(3).endswith(b"\n499999\n500000\n")
@@ -195,7 +195,7 @@ async def test_stdout_in_an_unacknowledged_report_is_kept(tmp_path: Path) -> Non
 async def test_node_with_too_many_waiting_reports_starts_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stdout_storage, "MAX_WAITING_REPORTS", 1)
+    monkeypatch.setattr(held_outputs, "MAX_WAITING_REPORTS", 1)
     async with ExecutorHarness(tmp_path) as harness:
         leader = harness.leader
         leader.recording = False

@@ -39,6 +39,7 @@ class FakeExecutor:
         self.started: dict[FencingToken, Assignment] = {}
         self.stopped: list[FencingToken] = []
         self.recorded: set[FencingToken] = set()
+        self.dropped: list[FencingToken] = []
         self.renewals: list[int] = []
         self.leases: tuple[AttemptLease, ...] = ()
         self.auto_heartbeat = False
@@ -106,6 +107,7 @@ class FakeExecutor:
         self.started.update({assignment.token: assignment for assignment in message.start})
         self.stopped.extend(stop.token for stop in message.stop)
         self.recorded.update(message.recorded)
+        self.dropped += message.dropped
 
     async def _run(self, member: Member) -> None:
         try:

@@ -151,14 +151,14 @@ async def test_killing_the_slot_while_storing_keeps_the_outputs(
 async def test_killing_the_slot_while_storing_keeps_stdout_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    task = replace(script_task("printf %5000s; printf 1 > model", "model"), edition=Edition.V2)
+    task = replace(script_task("printf %5000s; printf %70000s > model", "model"), edition=Edition.V2)
     async with ExecutorHarness(tmp_path) as harness:
         await start_storing(harness, monkeypatch, task)
         harness.executor.supervisor.kill(harness.executor._pool._links[0].serial)
         kept = kept_dir(await harness.leader.wait_for_report(token(1)))
         await eventually(lambda: any(kept.rglob("model")), WAIT_S, "the kept outputs")
 
-    assert read_tree(kept) == {"model": "1", "stdout": " " * 5000}
+    assert read_tree(kept) == {"model": " " * 70_000, "stdout": " " * 5000}
 
 
 @each_kind

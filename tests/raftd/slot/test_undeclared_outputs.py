@@ -69,7 +69,7 @@ async def test_plugin_kind_keeps_files_and_stdout_only_if_it_is_a_program(
         tmp_path / "node", kinds=("script", "call"), program_kinds=("script",)
     ) as harness:
         report = await harness.run(replace(task, kind="script", edition=Edition.V2))
-        assert (read_outputs(harness, report), report.inline_blobs) == ({"new": b"2"}, (b" " * 5000,))
+        assert (read_outputs(harness, report), report.inline_blobs) == ({"new": b"2"}, (b"2", b" " * 5000))
 
         report = await harness.run(replace(script_task(2, ""), kind="call", edition=Edition.V2))
         assert (code_of(report.reason), report.output_files) == (ReasonCode.TASK_ERROR, ())

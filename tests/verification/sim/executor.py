@@ -13,6 +13,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVarTuple
 
+from raftd.base.digests import digest_of
 from raftd.executor.supervisor import ExitCause
 from raftd.slot.protocol.frames import (
     AttemptReport,
@@ -21,6 +22,7 @@ from raftd.slot.protocol.frames import (
     FilePhase,
     Frame,
     Outcome,
+    OutputsHeld,
     OutputsKept,
     PartialFiles,
     RunRequest,
@@ -116,6 +118,7 @@ class SlotProcess(FakeProcess):
         self._stop_request = StopRequest("")
         self._failure: AttemptReport | None = None  # while partial files are being stored
         self._output_files: dict[str, tuple[str, int, int, int]] = {}
+        self._inline_blobs: tuple[bytes, ...] = ()
 
     # Called by raftd.
 
@@ -220,14 +223,18 @@ class SlotProcess(FakeProcess):
             self._supervisor.trace.count("inputs did not fit")
             duration_s, outcome = 0.001, "not_started"
         self._supervisor.call_later(duration_s, self._finish, request, outcome)
-        self._output_files = {}
+        self._output_files, self._inline_blobs = {}, ()
         if STDIN in request.files:  # the leader could not read the payload
             self.frames.append(FetchBlob(f"{request.token} payload", request.files[STDIN]))
             self.on_sent()
         if request.kind != "noop" and self._rng.random() < self._supervisor.blobs:
             name = self._file_name(request)
-            self.frames.append(StoreBlob(f"{request.token} {name}", name.encode()))
-            self.on_sent()
+            if request.edition and name.startswith("small") and request.task_id % 3:
+                self._inline_blobs = (data := file_content(name.encode()),)
+                self._output_files[name] = (digest_of(data), len(data), 0o600, 10**18)
+            else:
+                self.frames.append(StoreBlob(f"{request.token} {name}", name.encode()))
+                self.on_sent()
         self.on_begin(request, duration_s)
         self._supervisor.on_begin(self, request, duration_s)
         self._hit_failpoint("begin")
@@ -292,6 +299,8 @@ class SlotProcess(FakeProcess):
 
     def _report(self, report: AttemptReport) -> None:
         self._failure = None
+        if report.output_files and self._inline_blobs:
+            self.frames.append(OutputsHeld(self._inline_blobs))
         if not report.has_output:
             self.output_task_id = 0
         self._record_end()

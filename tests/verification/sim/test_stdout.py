@@ -1,4 +1,4 @@
-"""Programs' stdout is stored before they succeed, through leader crashes."""
+"""Programs' stdout and output files are stored before they succeed, through leader crashes."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from raftd.blobs.ref import compute_ref
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from raftd.spec.editions import Edition
 from tests.support import EFFORT
-from tests.verification.sim.executor import printed_by
+from tests.verification.sim.executor import file_content, printed_by
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.scenario import Scenario
 
@@ -37,6 +37,9 @@ class LeaderCrashes(Scenario):
                 path = await leader.process.spawn(leader.blobs.fetch(task.stored_stdout.digest))
                 assert task.stored_stdout == compute_ref(printed_by(str(task.attempts[-1].token)))
                 sizes.add(path.stat().st_size)
+            for name, ref in task.output_files:
+                path = await leader.process.spawn(leader.blobs.fetch(ref.digest))
+                assert path.read_bytes() == file_content(name.encode())
             assert (task.stored_stdout is not None) == bool(task.id % 2)
         assert len(sizes) == 2, "some were in reports, and others were uploaded"
 
