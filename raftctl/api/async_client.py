@@ -108,6 +108,8 @@ class AsyncClient(TaskClient, AsyncCaller):
         The future gives the function's value or raises its exception, and is already done if the task has finished.
         Abandoning it does not affect the task, and neither does its ``cancel()``: use the client's `cancel`.
 
+        A client has one such future per unfinished task. After a `retry`, call this method again.
+
         Args:
             task: the task, as a `Selector`. A schedule's name selects its latest run.
             owner: the owner that the task must have; by default, you. Unpickling a result can run its owner's code.

@@ -152,6 +152,15 @@ class BlockingCaller(Caller):
         Repeating a ``request_id`` returns the original task, even if that has failed. The function's qualified name and
         the arguments' values must match; the other options are not compared. With ``cron``, the task is a schedule.
 
+        A ``request_id`` needs arguments of these exact types. None, bool, int, float, complex, str, bytes, bytearray,
+        range, Decimal, Fraction, UUID, Path, date, time, datetime and timedelta are compared by type and value. So are
+        the contents of a list, tuple, set, frozenset, dict, dataclass, named tuple, Pydantic 2 model, bound method or
+        ``functools.partial``. Enum members, and module-level functions and classes, are compared by name.
+
+        A job gets this program's variables as of now, and a schedule keeps them for all its runs. A job does not count
+        towards ``max_in_flight``. Inside a task, it has no parent and inherits no priority, and it can register a
+        schedule only if its owner has an invitation.
+
         Raises:
             TypeError: `fn` does not take these arguments. Options belong in `with_options`.
             InvalidArguments: an argument is a future; or there is a ``request_id``, and the callable or an argument

@@ -278,6 +278,17 @@ class RaftExecutor(concurrent.futures.Executor):
         The environment and working directory are captured once for all calls. The ``name`` option does not make
         them a job; for a map that another program can resume, use `Client.map`.
 
+        An automatic chunk holds up to about 1 MiB of arguments or results. If one of its calls takes over 50 ms, the
+        rest are redistributed. Slow calls, and those with over 64 KiB of arguments, get their own tasks: first enough
+        to fill the slots, and the rest after 10 s or once 32 have finished. If processes take longer than that to
+        start, set `chunksize` for short calls; 1,000 is fastest. A callable with mutable state is loaded again for
+        every call.
+
+        With an explicit `chunksize`, options such as ``run_timeout`` apply per chunk, `progress` counts chunks, and
+        arguments cannot be futures. `buffersize` limits the size of chunks, so use at least 10,000 for very short
+        calls. A call that has its own task then captures globals when its item is read, and no result is yielded while
+        the input blocks.
+
         Args:
             fn: the function to call.
             *iterables: one iterable per positional argument.
@@ -345,6 +356,10 @@ class RaftExecutor(concurrent.futures.Executor):
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls.
+
+        It waits for the processes' non-daemon threads without a limit, and warns if it has to kill a process or its
+        children. It needs no leader. It does not wait for nested calls, or for a node that does not respond within a
+        second or two; that node's processes exit after this program does, or after a minute idle.
 
         Args:
             wait: block until all calls finish and the executor's processes exit.

@@ -225,6 +225,9 @@ class Client(BlockingCaller, _SyncWrapper[AsyncClient]):
         This includes calls that are waiting for a future argument or for `max_in_flight`. Their tasks continue, but
         unfinished futures, and requests in progress on other threads, fail with `ClientClosed`.
 
+        The program's exit waits in the same way, and has a non-zero status if calls were lost or rejected. Calls that
+        callbacks or other threads submit meanwhile may be too late, and then cause a warning.
+
         A ``with`` block that raises only warns, but inside a task it waits for named calls.
         Ctrl-C also cancels the unnamed calls.
         Does nothing if the client is already closed, or in a forked child.

@@ -108,7 +108,7 @@ def test_guides_examples_and_plugins_use_only_public_names() -> None:
 
 @pytest.mark.static
 def test_python_reference_mentions_only_exported_classes() -> None:
-    pages = repository_files("docs/reference/api.md", "docs/guide/python.md", "docs/reference/python.md")
+    pages = repository_files("docs/reference/api.md", "docs/guide/python*.md")
     code = " ".join(span for page in pages for span in re.findall(r"`[^`\n]+`", page.read_text()))
 
     sources = repository_files(

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import csv
 import os
+import re
 import shutil
 import subprocess
 import sys
+import sysconfig
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.support import ROOT
-from tests.support.doc_examples import _BLOCK, Command, File, parse_steps, replay_steps
+from tests.support.doc_examples import _BLOCK, Command, check_output, parse_steps, replay_steps
+from tests.support.fake_uv import UV
 from tests.support.process_cluster import ProcessCluster
+from tests.support.repository_guide import PAGE, repository_steps
 
 
 @pytest.mark.timeout(900)
@@ -52,15 +58,43 @@ def test_readme_commands_run_in_fresh_clone(home: Path, tmp_path: Path) -> None:
     assert (clone / "spheres.png").exists()
 
 
+def test_readme_sweep_abridges_the_repository_guide() -> None:
+    """Its commands occur in the guide in the same order, and its output is part of theirs."""
+    guide = (step for step in repository_steps() if isinstance(step, Command))
+    for step in parse_steps(ROOT / "README.md", "Your repository on your machines"):
+        assert isinstance(step, Command)
+        check_output(step, next(other.output for other in guide if other.line == step.line))
+
+
 @pytest.mark.timeout(600)
-def test_readme_sweep_prints_its_table(home: Path, tmp_path: Path) -> None:
-    files = [
-        step for step in parse_steps(ROOT / "docs/getting-started/tutorial.md") if isinstance(step, File)
-    ]
-    up, *commands = parse_steps(ROOT / "README.md", "From a laptop to three machines")
-    assert isinstance(up, Command)
-    local_up = Command(up.line.partition(" --hosts")[0], up.output)  # the `ssh` check has real hosts
-    replay_steps([*files, local_up, *commands], home, tmp_path)
+@pytest.mark.requires("git", modules=["numpy"])
+def test_repository_guide_leads_to_the_best_model(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This uses one local node and a fake uv. tests/external/test_ssh_install.py has real hosts and packages."""
+    site = sysconfig.get_path("purelib", "venv", {"base": "$3"})
+    link_packages = f'mkdir -p "{site}" && ln -s "{sysconfig.get_path("purelib")}"/numpy* "{site}"'
+    (uv := tmp_path / "uv").write_text(UV.format(log=os.devnull, python=sys.executable) + link_packages)
+    uv.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    (clone := tmp_path / "fit").mkdir()
+    *steps, down = (
+        replace(step, line=re.sub(r"--hosts .*", "-n 1", step.line)) if isinstance(step, Command) else step
+        for step in repository_steps()
+    )
+    unselect = Command("export RAFTCTL_CLUSTER=", "")
+
+    replay_steps([unselect, *steps], home, clone)
+
+    table = ProcessCluster("farm", home).run("result", "sweep", "--sort=loss", "-o", "csv").stdout
+    columns = ("task_id", "degree", "ridge", "state", "loss")
+    rows = [[row[name] for name in columns] for row in csv.DictReader(table.splitlines())]
+    documented = re.findall(
+        r"(?m)^(t\d+) +(\S+) +(\S+) +(\w+) +\w+ +(\S+)$", PAGE.read_text(encoding="utf-8")
+    )
+    assert rows == list(map(list, documented))
+    assert (clone / "best/model.npy").read_bytes() == (clone / "models/5-0/model.npy").read_bytes()
+    replay_steps([down], home, clone)
 
 
 @pytest.mark.timeout(600)  # the test runs about thirty commands, one after the other

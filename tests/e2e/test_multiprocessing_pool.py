@@ -5,7 +5,6 @@ Each program checks its results itself. Where the standard pool behaves the same
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import textwrap
@@ -14,8 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import ROOT
-from tests.support.doc_examples import File, parse_steps
 from tests.support.process_cluster import ProcessCluster, plain_cluster
 from tests.support.sdk_programs import remote_environment
 from tests.support.waiting import wait_until
@@ -539,28 +536,3 @@ def test_unread_missing_files_lead_to_the_guide(run: Runner) -> None:
     assert "3 calls" in result.stderr
     assert f'"{FILES_SECTION}"' in result.stderr
     assert f'"{FILES_SECTION}"' in result.stdout
-
-
-@pytest.mark.parametrize("way", ["shared.py", "in_memory.py", "raftctl run"])
-@pytest.mark.requires(modules=["PIL"])
-def test_guide_converts_images_on_remote_nodes(cluster: ProcessCluster, tmp_path: Path, way: str) -> None:
-    from PIL import Image
-
-    (directory := tmp_path / "my photos/images").mkdir(parents=True)
-    for width in range(1, 4):
-        Image.new("RGB", (width, 1)).save(directory / f"image {width}.png")
-    command = f"python3 {way}"
-    for step in parse_steps(ROOT / "docs/guide/python.md", FILES_SECTION):
-        if isinstance(step, File):
-            (directory.parent / step.name).write_text(step.content)
-        elif step.line.startswith(way):
-            # The nodes' own python3 lacks Pillow.
-            command = step.line.replace("python3", f"'{sys.executable}'")
-    environment = remote_environment(cluster, tmp_path)
-    environment["PATH"] = os.pathsep.join((str(Path(sys.executable).parent), environment["PATH"]))
-
-    subprocess.run(["sh", "-c", command], cwd=directory.parent, env=environment, timeout=100, check=True)
-
-    for width in range(1, 4):
-        with Image.open(directory.parent / f"out/image {width}.jpg") as image:
-            assert (image.format, image.width) == ("JPEG", width)

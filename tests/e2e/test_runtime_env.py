@@ -36,7 +36,7 @@ from tests.support.sdk_programs import remote_environment
 def test_executor_behaves_as_documented(
     small_cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch, title: str
 ) -> None:
-    """Covers the section "Executors" of docs/reference/python.md."""
+    """On a local cluster, calls see the environment, directory and modules, as in a process pool."""
     for name in ("XDG_STATE_HOME", "RAFTCTL_CLUSTER"):
         monkeypatch.setenv(name, small_cluster.environment[name])
     if "cancel_on_disconnect" in title:

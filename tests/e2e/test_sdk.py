@@ -31,14 +31,13 @@ from raftctl.client.submission import Submission
 from raftd import errors
 from tests.compatibility import surface
 from tests.support import ROOT
+from tests.support.doc_examples import parse_programs
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, plain_cluster
 from tests.support.sdk_programs import DEADLINE_S, run_python, without_notes
 from tests.support.waiting import wait_until
 
-DOCUMENTS = (ROOT / "docs/guide/python.md", ROOT / "docs/reference/python.md")
+DOCUMENTS = [ROOT / f"docs/guide/{name}.md" for name in ("python", "python-state", "python-libraries")]
 EXAMPLES = ROOT / "docs" / "examples"
-# Captures a Markdown Python block and the output block that follows it.
-_PROGRAM = re.compile(r"^```python\n(.*?)^```\n\n```output\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
 @pytest.fixture(scope="module")
@@ -63,17 +62,20 @@ def read_sections() -> list[str]:
     return [part for part in parts if "```python\n" in part]
 
 
-@pytest.mark.parametrize("section", read_sections(), ids=lambda section: section.partition("\n")[0])
+# differential/test_dask.py runs the rest.
+SECTIONS_WITHOUT_DASK = [section for section in read_sections() if "import dask" not in section]
+
+
+@pytest.mark.parametrize("section", SECTIONS_WITHOUT_DASK, ids=lambda section: section.partition("\n")[0])
 def test_documented_programs_print_documented_output(cluster: ProcessCluster, section: str) -> None:
     """The programs of a section run in order, because one may pick up the work of another."""
-    for program, output in _PROGRAM.findall(section):
+    for program, output in parse_programs(section):
         assert run_python(cluster, "-c", program) == output
 
 
 def test_every_documented_program_has_output_block() -> None:
     text = "\n".join(read_sections())
-    file_count = text.count(".py`:\n\n```python\n")  # test_multiprocessing_pool.py runs these
-    assert len(_PROGRAM.findall(text)) == text.count("```python\n") - file_count >= 6
+    assert len(parse_programs(text)) == text.count("```python\n") >= 6
 
 
 def find_docstring_examples() -> dict[str, str]:

@@ -18,8 +18,10 @@ from raftd.errors import ExitCode
 from tests.compatibility.next_version import NEXT_VERSION, build_next_version
 from tests.support.bare_hosts import HOME, WHEELS, bare_hosts
 from tests.support.deployment_guide import PAGE, documented_commands
+from tests.support.doc_examples import File, check_output
 from tests.support.hosts import Host
 from tests.support.old_versions import LAST_RELEASE, export_packages, find_release
+from tests.support.repository_guide import repository_steps
 
 pytestmark = [
     pytest.mark.check("ssh"),
@@ -129,6 +131,24 @@ def test_from_bare_hosts_to_upgrade_and_deletion(tmp_path: Path, wheels: Path) -
             assert not list(host.home.glob(".local/state/raftd/*"))
         for name in names:
             assert "python" not in hosts[name].run("ps -e -o args=")
+
+
+@pytest.mark.requires("git")
+def test_repository_guide_on_bare_hosts(tmp_path: Path, wheels: Path) -> None:
+    names = ("m1", "m2", "m3")
+    with bare_hosts(*names, directory=tmp_path, wheels=wheels) as hosts:
+        for name in names:
+            write_file(hosts[name], ".config/pip/pip.conf", f"[global]\nfind-links = {WHEELS}\n")
+            write_file(hosts[name], ".config/uv/uv.toml", f'no-index = true\nfind-links = ["{WHEELS}"]\n')
+        laptop = hosts["laptop"]
+        run(laptop, "mkdir fit")
+        for step in repository_steps():
+            if isinstance(step, File):
+                run(laptop, f"printf %s {shlex.quote(step.content)} > fit/{step.name}")
+            else:
+                # As on the page, the exit status does not matter: the first `wait` reports failures.
+                check_output(step, run(laptop, f"cd fit && {step.line}; true"))
+        assert (laptop.home / "fit/best/model.npy").exists()
 
 
 def test_hosts_that_differ(tmp_path: Path, wheels: Path) -> None:

@@ -16,6 +16,7 @@ from tests.support.process_cluster import ProcessCluster
 COMMAND_TIMEOUT_S = 120
 
 _BLOCK = re.compile(r"(?:`([\w.-]+)`:\n\n)?^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_PROGRAM = re.compile(r"^```python\n(.*?)^```\n\n```output\n(.*?)^```", re.MULTILINE | re.DOTALL)
 _TIME = r"\d\d:\d\d:\d\d\.\d+|(?:\d+m)?\d+(?:\.\d+)? ?m?s"
 _VARYING = re.compile(
     rf"\b({_TIME}|[jnt]\d+|term \d+|request id \S+|\d+ bytes|on \d nodes?|partitioned: .*"
@@ -60,6 +61,11 @@ def parse_steps(page: Path, heading: str = "") -> Iterator[File | Command]:
                 yield Command(line, output)
 
 
+def parse_programs(text: str) -> list[tuple[str, str]]:
+    """Return each Python block that is followed by an ``output`` block, with that output."""
+    return _PROGRAM.findall(text)
+
+
 def recipe(heading: str) -> Iterator[File | Command]:
     """Yield the steps of a section of docs/guide/recipes.md."""
     return parse_steps(ROOT / "docs/guide/recipes.md", heading)
@@ -75,6 +81,13 @@ def compile_expected(output: str) -> re.Pattern[str]:
     """Compile documented output to a regex. A ``...`` line matches any number of lines."""
     parts = re.split(r"^\.\.\.\n", normalize_output(output), flags=re.MULTILINE)
     return re.compile(r"(?:.*\n)*".join(map(re.escape, parts)))
+
+
+def check_output(command: Command, output: str) -> None:
+    """Assert that a command printed its documented output."""
+    assert compile_expected(command.output).fullmatch(normalize_output(output)), (
+        f"$ {command.line}\n--- printed:\n{output}--- documented:\n{command.output}"
+    )
 
 
 def replay_steps(steps: Iterable[File | Command], home: Path, directory: Path) -> None:
@@ -100,6 +113,4 @@ def replay_steps(steps: Iterable[File | Command], home: Path, directory: Path) -
             cwd=directory,
             env=environment,
         )
-        assert compile_expected(step.output).fullmatch(normalize_output(result.stdout)), (
-            f"$ {step.line}\n--- printed:\n{result.stdout}--- documented:\n{step.output}"
-        )
+        check_output(step, result.stdout)

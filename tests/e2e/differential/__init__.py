@@ -1,1 +1,1 @@
-"""Differential tests against the tools that we replace. See ``docs/reference/differences.md``."""
+"""Differential tests against the tools that we replace. The user guide lists the known differences."""

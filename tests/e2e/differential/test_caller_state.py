@@ -184,7 +184,7 @@ def test_error_suggests_initializer_without_main_file(cluster: ProcessCluster, p
 
 
 def test_remote_call_sees_edited_module_but_not_unreferenced_subclass(cluster: ProcessCluster) -> None:
-    """Both differences are documented in docs/reference/differences.md."""
+    """Both differences are documented in docs/guide/python-state.md."""
     program = """
         write("lib", "def f(): return 1")
         import lib

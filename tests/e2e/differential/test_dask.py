@@ -17,8 +17,11 @@ import pytest
 
 from raftd.base.formats import FORMAT
 from tests.e2e.differential.process_pool import POOL, with_main_guard
+from tests.support import ROOT
+from tests.support.doc_examples import parse_programs
 from tests.support.faulty_worker import mounted, run_worker
 from tests.support.process_cluster import ProcessCluster, new_home
+from tests.support.sdk_programs import run_python
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.check("dask"), pytest.mark.requires(modules=["dask"])]
@@ -71,6 +74,12 @@ def run_program(cluster: ProcessCluster, program: str) -> str:
     observation = POOL.run_on_cluster(cluster, PRELUDE + textwrap.dedent(program))
     assert observation.exit_code == 0, observation.stderr
     return observation.stdout.strip()
+
+
+def test_guide_example_prints_its_output(cluster: ProcessCluster) -> None:
+    page = (ROOT / "docs/guide/python-libraries.md").read_text(encoding="utf-8")
+    [(program, output)] = parse_programs(page.partition("\n## Dask\n")[2])
+    assert run_python(cluster, "-c", program) == output
 
 
 @pytest.mark.requires(modules=["dask", "pandas", "pyarrow"])

@@ -412,7 +412,7 @@ def test_program_output_on_remote_node(one_slot_cluster: ProcessCluster, tmp_pat
 def test_remote_node_gets_values_that_the_client_computed_on_import(
     one_slot_cluster: ProcessCluster, tmp_path: Path, top_level: str, initializer: str, output: str
 ) -> None:
-    """The client cannot tell them from its own changes. docs/reference/python.md describes both workarounds."""
+    """The client cannot tell them from its own changes. docs/guide/python-state.md describes both workarounds."""
     program = Program(
         f"import config\n{top_level}", f"print(call(config.origin, initializer={initializer}))", output
     )

@@ -1,6 +1,6 @@
 """Compares calls with a forking and a spawning process pool. `CAUSES` lists the known silent differences.
 
-``object_cases.py`` generates thousands of cases. Keep `CAUSES` consistent with ``docs/reference/python.md``.
+``object_cases.py`` generates thousands of cases. Keep `CAUSES` consistent with ``docs/guide/python-state.md``.
 """
 
 import json

@@ -395,7 +395,7 @@ MATCHING_CASES = {
     """,
 }
 
-# Each has a row in docs/reference/differences.md. Values: program, pool output, cluster output.
+# Each is in docs/guide/python-state.md. Values: program, pool output, cluster output.
 KNOWN_DIFFERENCES = {
     "multiprocessing lock is rejected": (
         """
