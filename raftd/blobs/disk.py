@@ -11,7 +11,8 @@ This module blocks on disk I/O; ``local`` is the async interface.
     BLOBS/quarantine/DIGEST  corrupt files, kept for inspection until the next startup or until the disk is full
 
 A file's directory encodes whether it is pinned, so pins survive restarts. An upload is verified and synced, renamed
-into place, and acknowledged only after a directory fsync. Blobs are verified again before every read.
+into place, and acknowledged only after a directory fsync. Blobs are verified again before every read, so a
+copy for local use need not survive a power failure: ``put`` does not sync one, and pinning it does.
 
 A file is *corrupt* if it does not match its digest, and *unreadable* if reading it fails. Read errors may be transient,
 so an unreadable file stays in place, but ``stat`` hides it until it has been verified again.
@@ -133,7 +134,7 @@ class Upload:
 
     Args:
         path: the temporary file to create.
-        publish: called with (path, ref, pinned) to move the synced file into place.
+        publish: called with (path, ref, pinned) to move the file into place.
         sync: flushes a file descriptor to stable storage.
         check_space: raises ``DiskFull`` unless that many more bytes may be written.
         digest: the expected digest, if known.
@@ -186,15 +187,20 @@ class Upload:
                 raise write_error("writing a blob", error) from error
             record_progress()
 
-    def commit(self, *, pinned: bool) -> BlobRef:
-        """Verify the blob and store it durably. Raises ``ContentMismatch``, ``DiskFull``, ``StorageError``."""
+    def commit(self, *, pinned: bool, sync: bool = True) -> BlobRef:
+        """Verify the blob and store it. Raises ``ContentMismatch``, ``DiskFull``, ``StorageError``.
+
+        Args:
+            sync: may be False only for an unpinned blob.
+        """
         with self._lock:
             if self._fd is None:
                 raise ValueError("the upload is closed")
             ref = BlobRef(self._hash.digest(), self.received_bytes)
             check_content(ref, self._expected_digest, self._expected_bytes)
             try:
-                self._sync(self._fd)
+                if sync:
+                    self._sync(self._fd)
                 # Even a failed close frees the descriptor, and another thread may reuse it before ``abort``.
                 fd, self._fd = self._fd, None
                 os.close(fd)
@@ -377,13 +383,13 @@ class DiskBlobs:
         return self._make_space(self._headroom_bytes // 2)
 
     def put(self, data: bytes, *, pinned: bool = True) -> BlobRef:
-        """Durably store an in-memory blob. Raises like ``Upload``."""
+        """Store an in-memory blob, durably if it is pinned. Raises like ``Upload``."""
         # Unpinned blobs are task inputs, and tasks must still be able to start when replicas have filled the disk.
         upload = self.begin(size_bytes=len(data), urgent=not pinned)
         try:
             for frame in split_frames(data):
                 upload.write(frame)
-            return upload.commit(pinned=pinned)
+            return upload.commit(pinned=pinned, sync=pinned)
         finally:
             upload.abort()
 
@@ -606,7 +612,8 @@ class DiskBlobs:
             try:
                 (self._cache_dir / digest).unlink(missing_ok=True)
                 path.unlink(missing_ok=True)
-                sync_directory(path.parent)
+                if info.pinned:
+                    sync_directory(path.parent)
             except OSError as error:
                 raise storage_error(f"removing blob {digest[:12]}", error) from error
             return True
@@ -693,8 +700,11 @@ class DiskBlobs:
             is_pinned = pinned if prev is None else prev.pinned
             info = _FileInfo(ref.size_bytes, is_pinned, self._clock_ms(), is_first_write=prev is None)
             path = self._path_for(ref.digest, info.pinned)
+            if is_pinned and not pinned:  # a cached copy is about to replace a replica
+                self._sync_file(temp)
             os.replace(temp, path)
-            sync_directory(path.parent)
+            if is_pinned:
+                sync_directory(path.parent)
             self._update_index(ref.digest, info)
             if pinned:
                 self._move(ref.digest, pinned=True)
@@ -711,6 +721,8 @@ class DiskBlobs:
             if info.pinned != pinned:
                 source, target = self._path_for(digest, info.pinned), self._path_for(digest, pinned)
                 try:
+                    if pinned:
+                        self._sync_file(source)
                     if not (pinned and _link(source, target)):
                         os.replace(source, target)
                         source.unlink(missing_ok=True)  # renaming between hard links is a no-op
@@ -720,6 +732,10 @@ class DiskBlobs:
                     raise write_error(f"moving blob {digest[:12]}", error) from error
                 self._update_index(digest, replace(info, pinned=pinned))
             return BlobRef(digest, info.size_bytes)
+
+    def _sync_file(self, path: Path) -> None:
+        with path.open("rb") as file:
+            self._sync(file.fileno())
 
     def _evict(
         self, limit_bytes: int, *, ignore_holds: bool = False, grace_ms: int = EVICTION_GRACE_MS

@@ -298,3 +298,21 @@ def test_open_fails_if_store_path_is_file(tmp_path: Path) -> None:
     (tmp_path / "blobs").write_bytes(b"x")
     with pytest.raises(StorageError):
         open_store(tmp_path)
+
+
+def test_cached_copy_is_synced_only_if_it_becomes_or_replaces_a_replica(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: list[object] = []
+    blobs = open_store(tmp_path, sync=lambda fd: synced.append(os.fstat(fd).st_ino))
+    monkeypatch.setattr(disk, "sync_directory", synced.append)
+
+    blobs.delete(blobs.put(b"input", pinned=False).digest)
+    digest = blobs.put(b"input", pinned=False).digest
+    assert not synced
+
+    for make_replica in (lambda: blobs.pin(digest), lambda: blobs.put(b"input", pinned=False)):
+        synced.clear()
+        make_replica()
+        path = blobs.path(digest)
+        assert synced[:2] == [path.stat().st_ino, path.parent]
