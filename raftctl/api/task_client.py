@@ -762,7 +762,9 @@ class TaskClient(FileTransfers):
             with task_error_context(record.task_id):
                 stored = record._stored_stdout  # noqa: SLF001  # hidden only from users
                 if stored is not None and stored.size_bytes == record.attempts[-1].stdout_bytes:
-                    return await self.blobs.get(stored)
+                    return await self._connection.blobs.read_grouped(
+                        stored, f"the stdout of {record.task_id}"
+                    )
             return await read_stdout(self._router, record)
         wire.reject_released(record)
         if record.result is None:

@@ -46,6 +46,16 @@ class BlobsStub(object):
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.GetBlobRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.GetBlobResponse.FromString,
                 _registered_method=True)
+        self.PutGroup = channel.unary_unary(
+                '/raftd.v2.Blobs/PutGroup',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.PutGroupRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.PutGroupResponse.FromString,
+                _registered_method=True)
+        self.GetGroup = channel.unary_unary(
+                '/raftd.v2.Blobs/GetGroup',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.GetGroupRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.GetGroupResponse.FromString,
+                _registered_method=True)
         self.Stat = channel.unary_unary(
                 '/raftd.v2.Blobs/Stat',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.StatBlobRequest.SerializeToString,
@@ -124,6 +134,20 @@ class BlobsServicer(object):
 
     def Get(self, request, context):
         """Downloads a blob. If this node has no replica, it first fetches one from a node that does.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PutGroup(self, request, context):
+        """Like Put, for up to 500 blobs of 256 KiB in all. They share one quorum write and one log entry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetGroup(self, request, context):
+        """Like Get, for such a group. It omits the blobs that this node cannot read; Get finds them or explains why not.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -226,6 +250,16 @@ def add_BlobsServicer_to_server(servicer, server):
                     servicer.Get,
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.GetBlobRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.GetBlobResponse.SerializeToString,
+            ),
+            'PutGroup': grpc.unary_unary_rpc_method_handler(
+                    servicer.PutGroup,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.PutGroupRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.PutGroupResponse.SerializeToString,
+            ),
+            'GetGroup': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetGroup,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.GetGroupRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.GetGroupResponse.SerializeToString,
             ),
             'Stat': grpc.unary_unary_rpc_method_handler(
                     servicer.Stat,
@@ -344,6 +378,60 @@ class Blobs(object):
             '/raftd.v2.Blobs/Get',
             raftd_dot_pb_dot_blobs__pb2.GetBlobRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.GetBlobResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PutGroup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v2.Blobs/PutGroup',
+            raftd_dot_pb_dot_blobs__pb2.PutGroupRequest.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.PutGroupResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetGroup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v2.Blobs/GetGroup',
+            raftd_dot_pb_dot_blobs__pb2.GetGroupRequest.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.GetGroupResponse.FromString,
             options,
             channel_credentials,
             insecure,

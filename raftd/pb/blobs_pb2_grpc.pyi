@@ -27,6 +27,10 @@ class BlobsStub:
     """
     Get: _aio.UnaryStreamMultiCallable[_blobs_pb2.GetBlobRequest, _blobs_pb2.GetBlobResponse]
     """Downloads a blob. If this node has no replica, it first fetches one from a node that does."""
+    PutGroup: _aio.UnaryUnaryMultiCallable[_blobs_pb2.PutGroupRequest, _blobs_pb2.PutGroupResponse]
+    """Like Put, for up to 500 blobs of 256 KiB in all. They share one quorum write and one log entry."""
+    GetGroup: _aio.UnaryUnaryMultiCallable[_blobs_pb2.GetGroupRequest, _blobs_pb2.GetGroupResponse]
+    """Like Get, for such a group. It omits the blobs that this node cannot read; Get finds them or explains why not."""
     Stat: _aio.UnaryUnaryMultiCallable[_blobs_pb2.StatBlobRequest, _blobs_pb2.StatBlobResponse]
     List: _aio.UnaryUnaryMultiCallable[_blobs_pb2.ListBlobsRequest, _blobs_pb2.ListBlobsResponse]
     """Lists blobs in digest order."""
@@ -78,6 +82,22 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_blobs_pb2.GetBlobRequest, _abc.AsyncIterator[_blobs_pb2.GetBlobResponse]],
     ) -> _abc.AsyncIterator[_blobs_pb2.GetBlobResponse]:
         """Downloads a blob. If this node has no replica, it first fetches one from a node that does."""
+
+    @_abc_1.abstractmethod
+    def PutGroup(
+        self,
+        request: _blobs_pb2.PutGroupRequest,
+        context: _aio.ServicerContext[_blobs_pb2.PutGroupRequest, _abc.Awaitable[_blobs_pb2.PutGroupResponse]],
+    ) -> _abc.Awaitable[_blobs_pb2.PutGroupResponse]:
+        """Like Put, for up to 500 blobs of 256 KiB in all. They share one quorum write and one log entry."""
+
+    @_abc_1.abstractmethod
+    def GetGroup(
+        self,
+        request: _blobs_pb2.GetGroupRequest,
+        context: _aio.ServicerContext[_blobs_pb2.GetGroupRequest, _abc.Awaitable[_blobs_pb2.GetGroupResponse]],
+    ) -> _abc.Awaitable[_blobs_pb2.GetGroupResponse]:
+        """Like Get, for such a group. It omits the blobs that this node cannot read; Get finds them or explains why not."""
 
     @_abc_1.abstractmethod
     def Stat(

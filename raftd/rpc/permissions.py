@@ -66,9 +66,11 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Scheduler/RestoreStdout": (AccessRole.ATTEMPT,),
     # Blobs have no owner. A digest is enough to read one, so only operators may list them.
     "Blobs/Get": (*_VIEWERS, AccessRole.WORKER),
+    "Blobs/GetGroup": _VIEWERS,
     "Blobs/Stat": (*_VIEWERS, AccessRole.WORKER),
     "Blobs/Record": (*_SUBMITTERS, AccessRole.WORKER),
     "Blobs/Put": _SUBMITTERS,
+    "Blobs/PutGroup": _SUBMITTERS,
     "Blobs/Name": _SUBMITTERS,
     "Blobs/List": _OPERATORS,
     "Blobs/Remove": _OPERATORS,

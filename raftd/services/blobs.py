@@ -22,7 +22,7 @@ from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES
 from raftd.base.stall_detection import with_keepalives
 from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Blob, Chunk, is_packable, is_small, split_groups
 from raftd.blobs.protocols import ReplicaReport
-from raftd.blobs.ref import UNREADABLE_HINT, ContentMismatch, check_blob_name, check_digest
+from raftd.blobs.ref import SMALL_BLOB_BYTES, UNREADABLE_HINT, ContentMismatch, check_blob_name, check_digest
 from raftd.codec.api import task_name
 from raftd.errors import (
     BlobNotFound,
@@ -34,6 +34,7 @@ from raftd.errors import (
     StorageError,
     Unavailable,
 )
+from raftd.leader.blob_repair import RECORD_BYTES
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.rpc.grpc_status import (
@@ -137,6 +138,24 @@ class BlobsService(MemberService, BlobsServicer):
         request = pb.RecordBlobRequest(blob=encode_ref(ref), locations=locations, is_argument=is_argument)
         record = await self._record(request, local_context())
         yield pb.PutResponse(blob=request.blob, locations=record.locations)
+
+    @rpc_handler
+    @on_leader(idempotent=True)
+    async def PutGroup(self, request: pb.PutGroupRequest, context: Context) -> pb.PutGroupResponse:
+        """Store small blobs on a majority of the voters; see blobs.proto."""
+        _check_group(request.contents)
+        _check_group_bytes(sum(map(len, contents := list(request.contents))))
+        if contents:
+            refs, locations = await self._member.blobs.writer.store(contents)
+            records = tuple(RecordBlob(ref, locations, outlives_release=True) for ref in refs)
+            replies = await self._member.node.propose(
+                reset_newer_fields(records, self._member.state.next_format),
+                timeout=DEFAULT_DEADLINE_S,  # as in `Put`
+                size_bytes=RECORD_BYTES * len(records),
+            )
+            if not all(isinstance(reply, Recorded) and reply.locations for reply in replies):
+                raise Unavailable("all nodes that stored these blobs have left the cluster")
+        return pb.PutGroupResponse()
 
     async def _adopt(self, spool: OwnedFile) -> Blob:
         try:
@@ -290,6 +309,16 @@ class BlobsService(MemberService, BlobsServicer):
                     sizer.record(len(frame), now_s())
         finally:
             self._download_count -= 1
+
+    @rpc_handler
+    async def GetGroup(self, request: pb.GetGroupRequest, context: Context) -> pb.GetGroupResponse:
+        """Return small blobs from this node or from their locations; see blobs.proto."""
+        _check_group(request.digests)
+        blobs = self._member.blobs
+        records = filter(None, map(blobs.directory.record, map(check_digest, request.digests)))
+        sizes = {record.ref.digest: record.ref.size_bytes for record in records}
+        _check_group_bytes(sum(sizes.values()))
+        return pb.GetGroupResponse(contents=(await blobs.fetcher.read(sizes)).values())
 
     async def _prepare_file(self, digest: str) -> bool:
         """Fetch a blob if necessary, and return whether a client on this machine can copy its file."""
@@ -532,6 +561,13 @@ class BlobsService(MemberService, BlobsServicer):
 def _check_group(blobs: Sized) -> None:
     if len(blobs) > GROUP_COUNT:
         raise InvalidRequest(f"a group has at most {GROUP_COUNT} blobs, not {len(blobs)}")
+
+
+def _check_group_bytes(size_bytes: int) -> None:
+    if size_bytes > SMALL_BLOB_BYTES:
+        raise PayloadTooLarge(
+            f"a group has at most {SMALL_BLOB_BYTES} bytes, not {size_bytes}", hint="use Put or Get"
+        )
 
 
 def _removed_count(reply: Reply) -> int:

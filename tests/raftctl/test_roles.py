@@ -36,13 +36,13 @@ VIEWER = rpc_names(
     Scheduler="GetTask GetJob ListTasks ListJobs ResolveName "
     "ListAttempts Status Explain GetDemand Watch Logs WhoAmI",
     Admin="NodeInfo Members WatchMembers WatchRaft ReadRaftLog",
-    Blobs="Get Stat",
+    Blobs="Get GetGroup Stat",
 )
 SUBMITTER = VIEWER | rpc_names(
     Scheduler="Submit SubmitGraph Run Retry Cancel Purge SetPriority SetPaused Signal Stack "
     "AckOutput Collect KeepAlive Release "
     "StopInterpreters",
-    Blobs="Put Record Name",
+    Blobs="Put PutGroup Record Name",
 )
 ATTEMPT_ONLY = rpc_names(Scheduler="DeclareWaiting SetCheckpoint ReadStdout RestoreStdout")
 NODE_ONLY = rpc_names(

@@ -169,6 +169,7 @@ class Uploader:
         sources = dict.fromkeys((without_index(name), path) for name, path in files.items())
         digests: dict[tuple[str, Path], str] = {}
         done_sizes: list[int] = []
+        is_grouped = len(sources) > 1
 
         async def put(name: str, path: Path, listing: Listing, size_bytes: int) -> None:
             if name == PROJECT:
@@ -177,9 +178,11 @@ class Uploader:
                     ref = await self._put_archive(name, {**listing.files, **entry}, label, size_bytes)
                 record_omitted(ref.digest, listing.ignored)
             elif name.endswith("/"):
-                ref = await self._put_archive(name, listing.files, os.path.join(path, ""), size_bytes)
+                ref = await self._put_archive(
+                    name, listing.files, os.path.join(path, ""), size_bytes, is_grouped=is_grouped
+                )
             else:
-                ref = await self._store.put_file(path)
+                ref = await self._store.put_file(path, is_grouped=is_grouped)
             self._keepalive.keep_until_submitted(ref)
             digests[name, path] = ref.digest
             done_sizes.append(size_bytes)
@@ -188,7 +191,7 @@ class Uploader:
             self._store.limiter.release(size_bytes)
 
         with track("listing the input files"):
-            scans = [await asyncio.to_thread(_scan_input, name, path, options) for name, path in sources]
+            scans = await asyncio.to_thread(lambda: [_scan_input(*source, options) for source in sources])
             stats = await asyncio.to_thread(
                 lambda: {source: _read_stat(*source, options) for source in sources}
             )
@@ -208,14 +211,14 @@ class Uploader:
         return uploads
 
     async def _put_archive(
-        self, name: str, entries: Mapping[str, Path], label: str, size_bytes: int
+        self, name: str, entries: Mapping[str, Path], label: str, size_bytes: int, *, is_grouped: bool = False
     ) -> BlobRef:
         with open_temp_file(label) as archive:
             with temp_dir_errors(label), track(f"packing {label}", size_bytes, archive.tell):
                 await asyncio.to_thread(pack, entries, archive, TASK_DIR if name == PROJECT else name)
                 archive.flush()
             archive.seek(0)
-            return await self._store.send(archive, label)
+            return await self._store.send(archive, label, is_grouped=is_grouped)
 
 
 def _scan_input(name: str, path: Path, options: ProjectOptions) -> tuple[Listing, int]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-MAX_CONCURRENT_FILES = 32
+MAX_CONCURRENT_FILES = 64
+"""At this limit, admission pauses until half have finished, so that small files start together and share RPCs."""
 MAX_CONCURRENT_BYTES = 8 * 1024 * 1024
 
 
@@ -19,9 +20,9 @@ class TransferLimiter:
     async def acquire(self, size_bytes: int) -> None:
         """Wait until a transfer may start."""
         async with self._lock:
+            max_count = MAX_CONCURRENT_FILES // (2 if len(self._sizes) >= MAX_CONCURRENT_FILES else 1)
             while self._sizes and (
-                len(self._sizes) >= MAX_CONCURRENT_FILES
-                or sum(self._sizes) + size_bytes > MAX_CONCURRENT_BYTES
+                len(self._sizes) > max_count or sum(self._sizes) + size_bytes > MAX_CONCURRENT_BYTES
             ):
                 self._released.clear()
                 await self._released.wait()

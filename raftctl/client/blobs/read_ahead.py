@@ -6,7 +6,6 @@ Which files are written, and which task wins a name collision, therefore does no
 from __future__ import annotations
 
 import asyncio
-import io
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 from typing import Self
@@ -80,6 +79,4 @@ class ReadAhead:
     async def _download(self, name: str, ref: BlobRef) -> bytes | None:
         if ref.size_bytes > MAX_CONCURRENT_BYTES:
             return None
-        buffer = io.BytesIO()
-        await self.store.receive(ref, buffer, name)
-        return buffer.getvalue()
+        return await self.store.read_grouped(ref, name)

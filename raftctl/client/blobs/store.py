@@ -67,6 +67,14 @@ class BlobStore:
                 spool.seek(0)
             yield spool
 
+    async def read_grouped(self, ref: BlobRef, name: str) -> bytes:
+        """Like `receive`, but into memory, and sharing RPCs with concurrent calls if the blob is small."""
+        data = await self._transfers.try_get_grouped(ref)
+        if data is not None and len(data) == ref.size_bytes:
+            return data
+        await self.receive(ref, buffer := io.BytesIO(), name)
+        return buffer.getvalue()
+
     async def receive(self, ref: BlobRef, file: BinaryIO, name: str) -> None:
         """Download the blob `name` into an open file. Raises BlobCorrupt if its size does not match `ref`."""
         with (
@@ -93,23 +101,26 @@ class BlobStore:
         await self._transfers.put(ref, io.BytesIO(data), self._timeout_s)
         return ref
 
-    async def put_file(self, path: Path, name: str = "") -> BlobRef:
+    async def put_file(self, path: Path, name: str = "", *, is_grouped: bool = False) -> BlobRef:
         """Upload a file and return its digest and size. The file is streamed, so it need not fit in memory.
 
         Args:
             name: replaces the path in messages.
+            is_grouped: share RPCs with concurrent calls if the file is small.
         """
         reject_special_file(path)
         with await asyncio.to_thread(path.open, "rb") as file:
-            return await self.send(file, name or str(path))
+            return await self.send(file, name or str(path), is_grouped=is_grouped)
 
-    async def send(self, file: BinaryIO, name: str) -> BlobRef:
+    async def send(self, file: BinaryIO, name: str, *, is_grouped: bool = False) -> BlobRef:
         """Like `put_file`, for a file that is open at its start."""
         status = os.fstat(file.fileno())
         await self.check_capacity(status.st_size, name)
         with track(f"hashing {name}", status.st_size, file.tell):
             digest = await asyncio.to_thread(digest_of_file, file)
         ref = BlobRef(digest, file.tell())
+        if is_grouped and await self._transfers.try_put_grouped(ref, file):
+            return ref
         try:
             with (
                 track(

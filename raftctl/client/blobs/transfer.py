@@ -7,18 +7,20 @@ import contextlib
 import os
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from itertools import count
 from math import inf
 from typing import BinaryIO
 
 from raftctl.client.blobs import node_files
+from raftctl.client.blobs.groups import GroupQueue
 from raftctl.client.models import BlobRef
+from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.rpc_errors import describe_failures
 from raftd import errors
-from raftd.base.digests import Hash
+from raftd.base.digests import Hash, digest_of
 from raftd.base.frame_size import MIN_FRAME_BYTES, AdaptiveFrameSize
 from raftd.pb import blobs_pb2 as pb
 from raftd.wire.stream import upload
@@ -29,6 +31,8 @@ DIRECT_READ_BYTES = 256 * 1024
 """Above this size, it pays to look up the replicas: any other node would have to fetch and store the blob first."""
 STAT_TIMEOUT_S = 1.0
 """The timeout for that lookup."""
+GROUP_TIMEOUT_S = 2.0
+"""How long a group of small blobs may go without any progress from its node, before they fall back to streams."""
 STALL_GRACE_S = 7.0
 """Added to the upload timeout, so that the receiving node has time to switch from a stalled voter to another."""
 STALL_PROBE_S = 2.0
@@ -53,6 +57,41 @@ class Transfers:
         self._frame_sizes: defaultdict[str, AdaptiveFrameSize] = defaultdict(AdaptiveFrameSize)
         self._progress_at_s: defaultdict[str, float] = defaultdict(lambda: -inf)
         self._workers: set[str] = set()  # by address
+        self._gets, self._puts = GroupQueue(self._get_group), GroupQueue(self._put_group)
+
+    async def try_get_grouped(self, ref: BlobRef) -> bytes | None:
+        """Download a small blob together with concurrent ones. Return None if the caller must use `get`."""
+        return await self._gets.transfer(ref) if self._gets.accepts(ref.size_bytes) else None
+
+    async def try_put_grouped(self, ref: BlobRef, file: BinaryIO) -> bool:
+        """Upload a small blob together with concurrent ones. Return False if the caller must use `put`."""
+        if not self._puts.accepts(ref.size_bytes):
+            return False
+        file.seek(0)
+        data = file.read(ref.size_bytes)
+        return digest_of(data) == ref.digest and await self._puts.transfer(ref, data) is not None
+
+    async def _get_group(self, group: Mapping[str, bytes]) -> dict[str, bytes]:
+        response = await self._call_group(lambda s: s.blobs.GetGroup, pb.GetGroupRequest(digests=group))
+        return {digest_of(data): data for data in response.contents}
+
+    async def _put_group(self, group: Mapping[str, bytes]) -> dict[str, bytes]:
+        await self._call_group(lambda s: s.blobs.PutGroup, pb.PutGroupRequest(contents=group.values()))
+        return dict.fromkeys(group, b"")
+
+    async def _call_group(self, rpc: UnaryRpc[Req, Res], request: Req) -> Res:
+        timeout_s = self._router.latency.extend(GROUP_TIMEOUT_S)
+        failover, address = Failover(self._router, timeout_s, rounds=2), ""
+        while not address:
+            try:
+                address = await self._next_member(failover)
+            except errors.Unavailable as error:
+                await failover.on_failure(error)
+        with self._router.map_errors(address):
+            async with self._stall_timeout(failover, timeout_s):
+                response = await rpc(self._router.stubs(address))(request, metadata=self._router.metadata)
+        self._record_progress(failover, 1)
+        return response
 
     async def get(
         self, digest: str, file: BinaryIO, timeout_s: float, size_bytes: int = 0, max_bytes: float = inf

@@ -67,6 +67,8 @@ TRUSTED = {
 """Only operators and nodes may call these."""
 
 EXEMPT = {
+    "Blobs/GetGroup digests": "rejected above GROUP_COUNT (test_groups.py)",
+    "Blobs/PutGroup contents": "likewise",
     "Blobs/Record locations": "rejected unless a node sends it",
     "Scheduler/SetCheckpoint parts": "only a running attempt may send it, and the rule rejects more than MAX_PARTS",
 }

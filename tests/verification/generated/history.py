@@ -105,7 +105,10 @@ EXCLUDED_RPCS = {
         "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RotateKey",
         "UpdateKeys", "IssueCertificate", "Decommission",
     ),
-    "Blobs": ("Get", "GetReplicas", "Verify", "PinReplicas", "RenewReplicas", "DropReplicas", "SetUnreadable"),
+    "Blobs": (
+        "Get", "GetGroup", "PutGroup", "GetReplicas", "Verify", "PinReplicas", "RenewReplicas", "DropReplicas",
+        "SetUnreadable",
+    ),
 }  # fmt: skip
 """RPCs that need other nodes or files. All others are fuzzed, except client-streaming ones."""
 

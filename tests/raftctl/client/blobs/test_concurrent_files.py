@@ -2,7 +2,6 @@
 
 import asyncio
 from pathlib import Path
-from typing import BinaryIO
 
 import pytest
 
@@ -56,6 +55,7 @@ async def test_uploads_and_downloads_share_the_limit(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.blobs.limiter.MAX_CONCURRENT_FILES", 5)
+    monkeypatch.setattr("raftctl.client.blobs.groups.GROUP_BYTES", 0)  # each file has its own RPC
     cluster.submit()
     cluster.finish_task("t1", files={name: name.encode() for name in "xyz"})
     for name in "abcd":
@@ -98,15 +98,16 @@ def test_first_task_wins_a_collision_even_if_its_files_arrive_last(
     cluster.submit(array=ArrayRange(0, 1))
     cluster.finish_task("t1", files={"d/": first})
     cluster.finish_task("t2", files={"d/": second})
-    receive, second_arrived = BlobStore.receive, asyncio.Event()
+    read, second_arrived = BlobStore.read_grouped, asyncio.Event()
 
-    async def receive_in_reverse(store: BlobStore, ref: BlobRef, file: BinaryIO, name: str) -> None:
+    async def read_in_reverse(store: BlobStore, ref: BlobRef, name: str) -> bytes:
         if ref.digest == digest_of(first):
             await asyncio.wait_for(second_arrived.wait(), DEADLINE_S)
-        await receive(store, ref, file, name)
+        data = await read(store, ref, name)
         second_arrived.set()
+        return data
 
-    monkeypatch.setattr(BlobStore, "receive", receive_in_reverse)
+    monkeypatch.setattr(BlobStore, "read_grouped", read_in_reverse)
 
     assert "t1 and t2 both returned d/x" in cli("result", "j1", "--into", "out").err
     assert Path("out/d/x").read_text() == "first"
@@ -118,7 +119,7 @@ def test_too_many_files_are_rejected_before_the_upload(cli: CliRunner, cluster: 
         Path(f"{number}.x").touch()
 
     assert "501" in cli("submit", "noop", "--in", "*.x").err
-    assert not cluster.rpc_count("BlobPut")
+    assert not cluster.rpc_count("BlobPut") + cluster.rpc_count("BlobPutGroup")
 
 
 def test_upload_shows_the_file_count(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,3 +127,15 @@ def test_upload_shows_the_file_count(cli: CliRunner, monkeypatch: pytest.MonkeyP
     for name in ("a.x", "b.x"):
         Path(name).write_text(name)
     assert "uploading 0/2 files" in cli("-v", "submit", "noop", "--in", "*.x").err
+
+
+async def test_full_limiter_admits_transfers_in_bursts() -> None:
+    limiter = TransferLimiter()
+    waiters = [asyncio.create_task(limiter.acquire(0)) for _ in range(2 * MAX_CONCURRENT_FILES)]
+    await waiters[0]
+    for _ in range(MAX_CONCURRENT_FILES // 2):
+        await asyncio.sleep(0)
+        assert sum(waiter.done() for waiter in waiters) == MAX_CONCURRENT_FILES
+        limiter.release(0)
+    await waiters[MAX_CONCURRENT_FILES * 3 // 2 - 1]
+    await cancel_and_wait(*waiters)

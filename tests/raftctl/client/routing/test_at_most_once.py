@@ -49,6 +49,7 @@ IDEMPOTENT = {
     # These report a fact: that a client is alive, where data is stored, or what was received.
     "KeepAlive",
     "Put",
+    "PutGroup",
     "PutReplicas",
     "Record",
     "ReplicateOutput",

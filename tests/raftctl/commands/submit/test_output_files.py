@@ -334,13 +334,14 @@ def test_second_download_fetches_only_what_differs(cli: CliRunner, cluster: Thre
     Path("symlink").rename("target")
     Path("symlink").symlink_to("target")
     cluster.finish_task("t2", files={"retried": contents["retried"]})
-    earlier_count = cluster.rpc_count("BlobGet")
+    earlier_count = cluster.rpc_count("BlobGetGroup")
 
     result = cli("result", "j1", "--into", ".", "-o", "json")
 
     assert [task["unchanged"] for task in result.json()] == [["same"], []]
-    downloads = cluster.requests("BlobGet")[earlier_count:]
-    assert sum(len(cluster.blobs[request.digest]) for request in downloads) == 5 * 2000
+    downloads = cluster.requests("BlobGetGroup")[earlier_count:]
+    assert sum(len(cluster.blobs[digest]) for group in downloads for digest in group.digests) == 5 * 2000
+    assert not cluster.rpc_count("BlobGet")
     assert {name: Path(name).read_bytes() for name in names} == contents
     assert Path("same").stat().st_ino == same.st_ino
     assert not Path("symlink").is_symlink()
