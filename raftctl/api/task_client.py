@@ -760,8 +760,7 @@ class TaskClient(FileTransfers):
             log.warning("note: %s", note)
         if record.stdout_tail:
             with task_error_context(record.task_id):
-                stored = record._stored_stdout  # noqa: SLF001  # hidden only from users
-                if stored is not None and stored.size_bytes == record.attempts[-1].stdout_bytes:
+                if stored := wire.find_whole_stdout(record):
                     return await self._connection.blobs.read_grouped(
                         stored, f"the stdout of {record.task_id}"
                     )

@@ -17,7 +17,7 @@ from raftctl.base.hints import prog, with_target_note
 from raftctl.base.record import Record
 from raftctl.client import models as m
 from raftctl.client import nodes as n
-from raftctl.client.models import ExecutingRow, Task
+from raftctl.client.models import BlobRef, ExecutingRow, Task
 from raftctl.client.process.edition import current_edition
 from raftctl.client.submission import Graph, Submission
 from raftd.base import cron
@@ -300,6 +300,12 @@ def reject_redacted(*tasks: m.Task) -> None:
 def is_released(task: m.Task) -> bool:
     """Return whether a call's result was deleted after its delivery."""
     return task._released and task.result is not None and task.result.blob is not None  # noqa: SLF001  # SDK-internal
+
+
+def find_whole_stdout(task: Task) -> BlobRef | None:
+    """Return the blob that has all of a successful program's stdout, if there is one."""
+    stored = task._stored_stdout  # noqa: SLF001  # hidden only from users
+    return stored if stored is not None and stored.size_bytes == task.attempts[-1].stdout_bytes else None
 
 
 def reject_released(task: m.Task) -> None:

@@ -1,18 +1,23 @@
 """File and blob transfers in the separate steps that commands report on."""
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import BinaryIO
 
-from raftctl.client.blobs.files import download_outputs
+from raftctl.client.blobs.files import download_outputs, task_error_context
 from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.connection import Connection
 from raftctl.client.models import BlobRef, Task
+from raftctl.client.reads.resumed_output import describe_resume
 from raftctl.client.submission import Submission
+from raftctl.client.wire import reject_redacted
 from raftd.environment.projects import ProjectOptions
 
 __all__ = ["FileOperations", "ReadAhead"]
+
+log = logging.getLogger(__name__)
 
 
 class FileOperations:
@@ -49,6 +54,14 @@ class FileOperations:
     def open_blob(self, blob: str) -> AbstractAsyncContextManager[BinaryIO]:
         """Download a blob to a temporary file, and verify it."""
         return self._store.open(blob)
+
+    async def stream_stdout(self, task: Task, ref: BlobRef, write: Callable[[bytes], None]) -> None:
+        """Pass a task's stored stdout to `write` as it arrives. Raises DataLost, possibly after some of it."""
+        reject_redacted(task)
+        if note := describe_resume(task):
+            log.warning("note: %s", note)
+        with task_error_context(task.task_id):
+            await self._store.stream(ref, write, f"the stdout of {task.task_id}")
 
     async def verify_blob(self, blob: str) -> dict[str, bool]:
         """Verify each replica, and replace corrupt ones. Return whether each was intact, by node name."""

@@ -8,13 +8,14 @@ import os
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, cast
 
 from raftctl.base.identifiers import DIGEST
 from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.base.text import format_size
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.limiter import TransferLimiter
+from raftctl.client.blobs.passthrough import Passthrough
 from raftctl.client.blobs.progress import track
 from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.models import BlobRef, BlobStat
@@ -88,6 +89,13 @@ class BlobStore:
             raise errors.BlobCorrupt(
                 f"blob {ref.digest[:12]} is {file.tell()} bytes, expected {ref.size_bytes}"
             )
+
+    async def stream(self, ref: BlobRef, write: Callable[[bytes], None], name: str) -> None:
+        """Pass the blob `name` to `write` as it arrives. Raises BlobCorrupt at the end unless that was intact."""
+        file = Passthrough(write)
+        await self.receive(ref, cast("BinaryIO", file), name)
+        if file.hash.digest() != ref.digest:
+            raise errors.BlobCorrupt(f"{name} was corrupted during its download", "repeat the command")
 
     def clean_directory(self, directory: Path) -> None:
         """Remove abandoned partial downloads, once per directory: a job can write 100,000 files into the same one."""

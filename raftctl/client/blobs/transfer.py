@@ -100,7 +100,8 @@ class Transfers:
 
         Args:
             digest: the hex BLAKE3 digest of the contents.
-            file: an empty file. It must be seekable, because a failover restarts the download.
+            file: an empty file, which is rewound after a failover, or a `Passthrough`. That receives only the stream,
+                which the node verifies before sending it.
             timeout_s: the maximum time without progress.
             size_bytes: the size, if known. A large blob is then read directly from a node with a replica.
             max_bytes: abort if a node sends more than this.
@@ -122,7 +123,7 @@ class Transfers:
             try:
                 address = await self._next_member(failover)
                 # If the node's file is bad, the stream makes the node detect and repair that.
-                for accepts_file in (True, False) if self._cluster_dir else (False,):
+                for accepts_file in (True, False) if self._cluster_dir and file.seekable() else (False,):
                     request = pb.GetBlobRequest(digest=digest, accepts_file=accepts_file)
                     with self._router.map_errors(address):
                         async with self._stall_timeout(failover, timeout_s):

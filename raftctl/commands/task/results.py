@@ -1,7 +1,6 @@
 """Printing and saving task results and output files, for ``raftctl result``."""
 
 import asyncio
-import io
 import pickle
 import re
 import shlex
@@ -22,19 +21,27 @@ from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.blobs.conflicts import conflict_error
 from raftctl.client.blobs.destination import with_partial_files
-from raftctl.client.models import Task, TaskResult, TaskState
-from raftctl.client.wire import find_map_marker
+from raftctl.client.models import BlobRef, Task, TaskResult, TaskState
+from raftctl.client.wire import find_map_marker, find_whole_stdout
 from raftctl.commands.render import image
 from raftctl.commands.task.listing import print_csv
 from raftctl.commands.task.metrics import warn_omitted
+from raftctl.commands.task.result_writers import (
+    ResultFile,
+    ResultPrinter,
+    is_binary,
+    suggest_binary,
+    suggest_sdk_call,
+)
 from raftctl.commands.waiting.bulk_read import format_subject, read_each
 from raftctl.commands.waiting.downloads import Downloader, mention_partial_files, warn_missing_files
-from raftctl.commands.waiting.task_output import format_tag
 from raftctl.errors import CliError, UsageError
 from raftctl.views.result_table import build_table, find_versions, parse_metrics
-from raftd.base.durability import sync_in_place
 from raftd.errors import DataLost, TaskFailed
 from raftd.render.frame import TileRect
+
+_STREAMED_BYTES = 1024 * 1024
+"""Longer stdout is written as it arrives, unless it becomes part of a document."""
 
 _NO_RESULT = "no result, because only successful tasks have one"
 _IMAGE_SUFFIX = (
@@ -62,16 +69,19 @@ async def print_results(
         UsageError: several results would be written to one file, or a map's pickles to one pipe.
     """
     _raise_if_unfinished(tasks)
-    if len(tasks) > 1 and all(map(find_map_marker, tasks)):
-        _check_map_format(options, tasks[0])
-    if (file := options.output_file) is not None and len(tasks) > 1:
-        raise UsageError(f"-o {file} requires a single task, got {len(tasks)}", _suggest_file(tasks[0], file))
+    if len(tasks) > 1:
+        _check_bulk_format(options, tasks)
+    file = options.output_file
     # For a single failed task, `client.result` raises with its reason.
     if len(tasks) == 1 and tasks[0].state is not TaskState.SUCCEEDED:
         _collect(options, client, tasks)
     readable = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
     results, tiles, lost = {}, [], {}
-    async for task, content in read_each(readable, partial(_read_result, client)):
+    read = partial(_read_result if options.for_scripts else _read_unless_large, client)
+    async for task, content in read_each(readable, read):
+        if isinstance(content, BlobRef):
+            await _stream_result(options, client, task, content, tag=tag)
+            continue
         if isinstance(content, DataLost):
             if options.format is not OutputFormat.JSON or not parse_metrics(task):
                 raise content
@@ -85,7 +95,7 @@ async def print_results(
             elif file is not None:
                 output.notify(options, f"wrote {file.stat().st_size} bytes to {file}")
             elif tag:
-                _print_tagged(task, content)
+                ResultPrinter(task, len(content), tag=True).print(content)
             elif task.kind == image.KIND and output.supports_images():
                 tiles.append(image.read_tile(content))
             else:
@@ -111,8 +121,15 @@ def _collect(options: GlobalOptions, client: TaskClient, tasks: Sequence[Task]) 
     client._internal.tasks.collect_results(tasks)
 
 
+def _check_bulk_format(options: GlobalOptions, tasks: Sequence[Task]) -> None:
+    if all(map(find_map_marker, tasks)):
+        _check_map_format(options, tasks[0])
+    if (file := options.output_file) is not None:
+        raise UsageError(f"-o {file} requires a single task, got {len(tasks)}", _suggest_file(tasks[0], file))
+
+
 def _check_map_format(options: GlobalOptions, task: Task) -> None:
-    problem, hint = "a map's results are pickled Python objects", _suggest_sdk_call(task)
+    problem, hint = "a map's results are pickled Python objects", suggest_sdk_call(task)
     if options.format is OutputFormat.JSON:
         output.notify(options, f"note: {problem}; read them {hint}")
     elif not options.for_scripts and (options.output_file or not sys.stdout.isatty()):
@@ -148,6 +165,26 @@ async def _read_result(client: TaskClient, task: Task) -> bytes | DataLost:
         return error
 
 
+async def _read_unless_large(client: TaskClient, task: Task) -> bytes | BlobRef | DataLost:
+    ref = find_whole_stdout(task)
+    return ref if ref is not None and ref.size_bytes > _STREAMED_BYTES else await _read_result(client, task)
+
+
+async def _stream_result(
+    options: GlobalOptions, client: TaskClient, task: Task, ref: BlobRef, *, tag: bool
+) -> None:
+    """Print a large stdout, or write it to the ``-o`` file, in constant memory."""
+    if (file := options.output_file) is None:
+        printer = ResultPrinter(task, ref.size_bytes, tag=tag)
+        await client._internal.files.stream_stdout(task, ref, printer.write)
+        printer.finish()
+        return
+    with attach_filename(file), ResultFile(file) as result_file:
+        await client._internal.files.stream_stdout(task, ref, result_file.write)
+        result_file.sync()
+    output.notify(options, f"wrote {ref.size_bytes} bytes to {file}")
+
+
 async def print_table(
     options: GlobalOptions, client: TaskClient, task_ids: Sequence[str], tasks: Sequence[Task]
 ) -> None:
@@ -161,7 +198,7 @@ async def print_table(
     async for task, content in read_each([task for task in tasks if task.state is TaskState.SUCCEEDED], read):
         if isinstance(content, DataLost):
             lost[task.task_id] = content
-        elif _is_binary(content):
+        elif is_binary(content):
             binary.append(task)
         else:
             rows[task.task_id]["result"] = re.sub(rb"\r?\n\Z", b"", content).decode(errors="surrogateescape")
@@ -181,38 +218,13 @@ async def print_table(
         raise next(iter(lost.values()))
     if binary:
         subject = format_subject([task.task_id for task in binary])
-        raise CliError(f"{subject} a binary result, which a table cannot hold", _suggest_binary(binary[0]))
+        raise CliError(f"{subject} a binary result, which a table cannot hold", suggest_binary(binary[0]))
     _raise_if_failed(tasks, _NO_RESULT)
-
-
-def _is_binary(content: bytes) -> bool:
-    return b"\0" in content or content.startswith(pickle.PROTO)
-
-
-def _suggest_binary(task: Task) -> str:
-    return _suggest_sdk_call(task) if task.kind == "python" else f"{prog()} result {task.task_id} -o FILE"
-
-
-def _print_tagged(task: Task, content: bytes) -> None:
-    if _is_binary(content):
-        raise CliError(
-            f"the result of {task.task_id} is binary, so it has no lines to tag", _suggest_binary(task)
-        )
-    tag = format_tag(task)
-    for line in io.BytesIO(content):
-        output.write_output(tag + line.removesuffix(b"\n") + b"\n")
 
 
 def _suggest_file(task: Task, file: Path) -> str:
     selection = f"{task.job_id} -o csv >" if task.job_id and file.suffix == ".csv" else f"{task.task_id} -o"
     return f"{prog()} result {selection} {shlex.quote(str(file))}"
-
-
-def _suggest_sdk_call(task: Task) -> str:
-    """Return a hint for loading a pickled result."""
-    if find_map_marker(task):
-        return f"in Python: [f.result() for f in raftctl.Client().futures({task.name!r})]"
-    return f"in Python: pickle.loads(raftctl.Client().result({task.task_id!r}))"
 
 
 def _format_caption(task: Task, tile: image.Tile) -> str:
@@ -249,10 +261,9 @@ def _write_result(task: Task, content: bytes, file: Path) -> None:
         tile = image.read_tile(content)
         image.write_image(image.Image(tile.rect.width, tile.rect.height, tile.pixels), file)
     else:
-        with attach_filename(file), file.open("wb") as stream:  # in place: it may be a device or a symlink
-            stream.write(content)
-            stream.flush()
-            sync_in_place(stream.fileno(), file)
+        with attach_filename(file), ResultFile(file) as result_file:
+            result_file.write(content)
+            result_file.sync()
 
 
 def _print_result(task: Task, content: bytes) -> None:
@@ -265,15 +276,10 @@ def _print_result(task: Task, content: bytes) -> None:
         except Exception as error:
             raise CliError(
                 f"the result of {task.task_id} is a pickled Python object",
-                _suggest_sdk_call(task),
+                suggest_sdk_call(task),
             ) from error
         return
-    if sys.stdout.isatty() and b"\0" in content:
-        hint = "-o FILE.png" if task.kind == image.KIND else "-o FILE"
-        raise CliError(f"the result of {task.task_id} is binary ({len(content)} bytes)", hint)
-    output.write_output(content)
-    if sys.stdout.isatty() and content and not content.endswith(b"\n"):
-        output.write_data("\n")
+    ResultPrinter(task, len(content), tag=False).print(content)
 
 
 async def save_outputs(

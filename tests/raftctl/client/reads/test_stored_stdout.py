@@ -1,14 +1,21 @@
 """Reading a program's stdout that is longer than its log. Programs run until the test finishes them."""
 
+import io
+from pathlib import Path
+from typing import Any
+
 import pytest
 
+from raftctl.client.blobs.transfer import Transfers
 from raftd import errors
+from raftd.base.digests import digest_of
 from raftd.scheduler.state.model import TaskState
 from raftd.slot.protocol.frames import AttemptReport
 from raftd.spec.attempt_stats import AttemptStats
 from raftd.spec.editions import Edition
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.faults import Failure
 
 pytestmark = pytest.mark.ci
 
@@ -58,3 +65,49 @@ def test_logs_fails_while_the_stored_stdout_is_unreadable(
     result = cli("logs", "t1")
     assert result.code != 0
     assert "cannot read the blob" in result.err
+
+
+@pytest.mark.parametrize("options", [(), ("--tag",), ("-o", "out.txt")], ids=["stdout", "tag", "file"])
+def test_result_streams_a_large_stdout(
+    cli: CliRunner,
+    cluster: ThreadedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    options: tuple[str, ...],
+) -> None:
+    received_sizes: list[int] = []
+    write_frames = Transfers._write
+
+    async def write(transfers: Transfers, frames: Any, file: Any, *args: Any) -> str:
+        result = await write_frames(transfers, frames, file, *args)
+        received_sizes.append(len(file.getvalue()) if isinstance(file, io.BytesIO) else 0)
+        return result
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(Transfers, "_write", write)
+    start_program(cluster)
+    finish_program(cluster)
+    # The download starts over after some of it has been written.
+    cluster.nodes["n1"].failures["BlobGet"] = [Failure("unavailable", after_messages=3)]
+
+    result = cli("result", "t1", *options)
+
+    assert result.code == 0, result.err
+    text = Path("out.txt").read_text() if "-o" in options else result.out
+    if "--tag" in options:
+        lines = [line.split("\t") for line in text.splitlines(keepends=True)]
+        assert len({tag for tag, _ in lines}) == 1
+        text = "".join(line for _, line in lines)
+    assert digest_of(text.encode()) == digest_of(STDOUT.encode())
+    assert received_sizes == [0], "nothing is buffered"
+
+
+def test_result_fails_if_it_has_streamed_corrupt_stdout(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    start_program(cluster)
+    finish_program(cluster)
+    cluster.nodes["n1"].override_response("BlobGet", data=b"?")
+
+    result = cli("result", "t1")
+
+    assert result.code != 0
+    assert "corrupt" in result.err

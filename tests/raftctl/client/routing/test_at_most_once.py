@@ -78,7 +78,7 @@ IDEMPOTENT = {
 """Mutating requests that are safe to retry."""
 
 READS = (
-    "Get GetTask GetJob ListJobs List ListTasks Status "
+    "Get GetGroup GetTask GetJob ListJobs List ListTasks Status "
     "Explain GetDemand Watch Logs NodeInfo Members WatchMembers GetSettings "
     "Stat GetReplicas ListInvitations WatchRaft ReadRaftLog ListAttempts Backup WhoAmI Stack ResolveName"
 )
