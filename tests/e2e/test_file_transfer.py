@@ -239,3 +239,14 @@ def test_empty_cell_names_no_file(cluster: ProcessCluster) -> None:
     result = cluster.run("run", *options, "test {id} = 2 || cp {file} {copy}; ls -A")
     assert result.stdout.split() == ["one.txt", "two.txt"]
     assert (cluster.home / "two.txt").read_text() == "1"
+
+
+def test_small_outputs_cost_no_commit(client: Client, shared_cluster: ProcessCluster) -> None:
+    def count_commits() -> int:
+        before = shared_cluster.raft_status()["n1"]["commit_index"]
+        task = run(client, "echo $RAFTD_TASK_ID > a; mkdir d; seq 2000 | tee d/b", outputs=["a", "d"])
+        assert (task.state, len(task.output_files)) == (TaskState.SUCCEEDED, 2)
+        return int(shared_cluster.raft_status()["n1"]["commit_index"] - before)
+
+    # The submission with its Occupy, and the Vacate. The first try also uploads the runtime environment.
+    assert min(count_commits() for _ in range(3)) == 2

@@ -1,5 +1,6 @@
 """Small uploads and downloads share RPCs and commits, and fall back to streams."""
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -49,6 +50,21 @@ async def test_small_uploads_share_rpcs_and_commits_and_reach_a_majority(cluster
     assert {len(stat.locations) for stat in stats} == {2}
     blobs = cluster.blobs
     assert {name: blobs[digest] for name, digest in digests.items()} == files
+
+
+async def test_group_costs_one_fsync_per_replica_and_log(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: list[int] = []
+    files = write_files(*range(100))
+    async with make_client(cluster) as client:
+        await client.blobs.put(b"creates the first packs")
+        for name in ("fsync", "fdatasync"):
+            monkeypatch.setattr(os, name, synced.append)
+        await client.upload_files(*files)
+
+    background_count = 12  # health probes, and a new pack
+    assert 0 < len(synced) <= (2 + 3) * cluster.rpc_count("BlobPutGroup") + background_count
 
 
 async def test_small_downloads_share_rpcs(cluster: ThreadedCluster) -> None:
