@@ -68,7 +68,7 @@ def node_versions(laptop: Host) -> set[str]:
 
 @pytest.fixture(scope="module")
 def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Fill a directory with the commands that raftctl prints for a host without an index. Add a third-party package."""
+    """Fill a directory with the commands that raftctl prints for a host without an index. Add third-party packages."""
     directory = tmp_path_factory.mktemp("download")
     (wheels := directory / "wheels").mkdir()
     with bare_hosts("m1", directory=tmp_path_factory.mktemp("hosts"), wheels=wheels) as hosts:
@@ -76,7 +76,7 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
         output = run(hosts["laptop"], "raftctl cluster up farm --hosts m1 --install", ExitCode.ERROR)
     commands = re.findall(r"^.* pip download .*$", output, re.MULTILINE)
     assert len(commands) == 2, output
-    for command in (*commands, f"{sys.executable} -m pip download --dest=wheels humanize"):
+    for command in (*commands, f"{sys.executable} -m pip download --dest=wheels humanize numpy"):
         subprocess.run(command, shell=True, cwd=directory, check=True, stdout=subprocess.DEVNULL)  # noqa:S602  # as a user pastes it
     assert not list(wheels.glob("raft*"))
     return wheels
