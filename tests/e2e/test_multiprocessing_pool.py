@@ -197,6 +197,84 @@ def test_short_items_share_tasks(run: Runner) -> None:
     run(program)
 
 
+def test_repeated_short_map_takes_one_task_per_slot(run: Runner) -> None:
+    program = """
+        from raftd.tasks.context import current_context
+
+        def find_task(name):
+            if name:
+                Path(name).touch()
+                wait_until(lambda: Path("left").exists() and Path("right").exists())
+            return current_context().task_id
+
+        with Pool() as pool:
+            assert len(set(pool.map(find_task, [""] * 32))) == 32
+            wait_until(lambda: len(set(pool.map(find_task, [""] * 32))) == 2)
+            assert len(set(pool.map(find_task, ["left", "right"]))) == 2
+            assert len(set(pool.map(find_task, [""] * 32, 1))) == 32
+    """
+    run(program)
+
+
+GROUPS = """
+        import time
+        from raftctl.api.process_pool import blocking_map
+        from raftd.calls.wrappers.chunks import SLOW_CALL_S
+
+        blocking_map.STARTUP_S = float("inf")  # for a busy machine
+        blocking_map.GROUPS_PER_CHUNK = 1
+        COUNT, LATE = 6000, 5500
+"""
+
+
+def test_long_map_groups_tiny_items_within_the_chunksize(run: Runner) -> None:
+    program = """
+        def count_in_group(index, shared):
+            shared[0] += 1
+            return index, shared[0]
+
+        with Pool() as pool:
+            for chunksize, limits in (None, range(10, 501)), (20, range(10, 21)), (1, [1]):
+                results = pool.starmap(count_in_group, zip(range(COUNT), itertools.repeat([0])), chunksize)
+                indexes, counts = zip(*results)
+                assert indexes == tuple(range(COUNT)) and max(counts) in limits, max(counts)
+    """
+    run(GROUPS + program)
+
+
+def test_late_items_that_are_not_tiny_leave_their_group(run: Runner) -> None:
+    program = """
+        def count_in_group(index, shared, _=None):
+            shared[0] += 1
+            if index == LATE:
+                slow_s = time.monotonic() + 2 * SLOW_CALL_S
+                wait_until(lambda: time.monotonic() > slow_s)
+            return index, shared[0]
+
+        rows = list(zip(range(COUNT), itertools.repeat([0])))
+        rows[-1] += (bytes(100_000),)
+        with Pool() as pool:
+            indexes, counts = zip(*pool.starmap(count_in_group, rows, 13))
+        assert indexes == tuple(range(COUNT))
+        assert max(counts) > 1 and counts[LATE + 1] == counts[-1] == 1
+    """
+    run(GROUPS + program)
+
+
+def test_failure_in_a_group_names_its_item(run: Runner) -> None:
+    program = """
+        import re
+
+        with Pool() as pool:
+            error = raises(ZeroDivisionError, pool.map, inverse, range(-LATE, COUNT - LATE))
+            assert f"item {LATE} " in error.__notes__[-1], error.__notes__
+            error = raises(TypeError, pool.map, lambda x: threading.Lock() if x == LATE else x, range(COUNT))
+            first, last = map(int, re.search(r"between (\\d+) and (\\d+)", error.__notes__[-1]).groups())
+            assert first <= LATE <= last
+    """
+    run(GROUPS + program)
+
+
 @pytest.mark.parametrize(
     ("options", "item"),
     [("", "1"), ("", "bytes(100_000)"), ("run_timeout=60", "1")],

@@ -119,6 +119,13 @@ class MapResult(ApplyResult[list[T]], pool.MapResult[T]):
         """See `ApplyResult.deliver`."""
         self._set(index, (False, value) if type(value) is Failure else (True, [value]))
 
+    def deliver_all(self, start: int, values: list[Any]) -> None:
+        """Like `deliver`, for consecutive calls. Either all values are failures, or none."""
+        if self._success:
+            self._value[start : start + len(values)] = values
+        self._number_left -= len(values) - 1
+        self.deliver(start, values[0])
+
 
 class IMapIterator(pool.IMapIterator):  # type: ignore[type-arg]  # not subscriptable at run time
     """Yields results in the order of the input. It continues after a call's error.

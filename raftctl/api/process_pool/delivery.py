@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import CancelledError
 from functools import partial
 from typing import Any
 
-from raftctl.api.process_pool.cpython import Failure, IMapIterator, Result
+from raftctl.api.process_pool.cpython import Failure, IMapIterator, MapResult, Result
 from raftctl.calls.futures import (
     Future,
     add_inline_callback,
@@ -58,6 +59,10 @@ class Delivery(Outcomes):
     def __setitem__(self, index: int, outcome: object) -> None:
         self._run(partial(self._deliver, index, outcome))
 
+    def for_groups(self, size: int, item_count: int) -> GroupDelivery:
+        """Return a second receiver for the same result. See `GroupDelivery` for the arguments."""
+        return GroupDelivery(self._run, self._unfinished, self._job, size, item_count)
+
     def end(self) -> None:
         """Tell an iterator that no further calls follow."""
         self._run(self._set_length)
@@ -86,6 +91,44 @@ class Delivery(Outcomes):
     def _abort(self, failure: Failure, runs_callback: bool) -> None:
         if (result := self._unfinished.get(self._job)) is not None:
             result.abort(failure, runs_callback=runs_callback)
+
+
+class GroupDelivery(Delivery):
+    """Receives the outcomes of calls that each cover a group of a map's items. A call's index is its first item's.
+
+    Args:
+        size: the number of items in a group, except in the last one.
+        item_count: the map's length.
+
+    Attributes:
+        unstarted: the items that their groups have not run.
+    """
+
+    def __init__(
+        self,
+        run: Callable[[Callable[[], object]], None],
+        unfinished: dict[int, Result],
+        job: int,
+        size: int,
+        item_count: int,
+    ) -> None:
+        super().__init__(run, unfinished, job)
+        self._size = size
+        self._item_count = item_count
+        self.unstarted: deque[range] = deque()
+
+    def items_at(self, index: int) -> range:
+        """See `Outcomes.items_at`."""
+        return range(index, min(index + self._size, self._item_count))
+
+    def _deliver(self, index: int, outcome: Any) -> None:
+        if isinstance(result := self._unfinished.get(self._job), MapResult):
+            items = self.items_at(index)
+            value: Any = _outcome_of(outcome.future) if type(outcome) is Deferred else outcome
+            values = [value] * len(items) if type(value) is Failure else value
+            if unstarted := items[len(values) :]:
+                self.unstarted.append(unstarted)
+            result.deliver_all(index, values)
 
 
 def _outcome_of(future: Future[Any]) -> object:

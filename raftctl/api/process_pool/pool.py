@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import multiprocessing.pool
 import os
 import threading
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from raftctl.api.executor import ExecutorOptions, RaftExecutor
 from raftctl.api.process_pool import cpython
+from raftctl.api.process_pool.blocking_map import BlockingMap, MapHistory
 from raftctl.api.process_pool.cpython import Failure, Result
 from raftctl.api.process_pool.delivery import CANCELLED, Delivery
 from raftctl.base.arguments import Duration
@@ -86,10 +88,14 @@ class Pool(cpython.BasePool):
     **There is no fixed set of processes.** `processes` limits concurrent calls, and even ``Pool(1)`` can use several
     processes. The initializer runs in each of them before its first call.
 
-    The map methods chunk short calls automatically, like `RaftExecutor.map`, and ignore ``chunksize``. They capture the
-    function, its globals, the environment and the working directory before they return. Unlike in the standard pool,
-    reading a cancelled call raises ``concurrent.futures.CancelledError``, and a call's ``SystemExit`` arrives as
-    `TaskFailed`.
+    The map methods chunk short calls automatically, like `RaftExecutor.map`, whatever their ``chunksize``. They
+    capture the function, its globals, the environment and the working directory before they return. Unlike in the
+    standard pool, reading a cancelled call raises ``concurrent.futures.CancelledError``, and a call's ``SystemExit``
+    arrives as `TaskFailed`.
+
+    `map` and `starmap` also group the items of a long input if the first ones prove tiny. As in the standard pool's
+    chunks, a group's items share the objects that they have in common, and an error skips the rest of its group. A
+    group is no larger than such a chunk, so ``chunksize=1`` prevents this.
     """
 
     def __init__(
@@ -156,6 +162,8 @@ class Pool(cpython.BasePool):
         self._lock = threading.RLock()  # keeps results from being added while the pool stops
         self._is_terminated = False
         self._progress = weakref.WeakSet[threading.Event]()  # each `imap` waits on one
+        self._history = MapHistory()
+        self._slot_count, self._slot_count_expiry_s = 0, -math.inf
         self._thread = WorkerThread("raftctl-pool")
         self._thread.start()
         weakref.finalize(self, self._thread.close).atexit = False
@@ -164,6 +172,16 @@ class Pool(cpython.BasePool):
 
     def _count_slots(self) -> int:
         return self._executor._max_workers  # noqa: SLF001  # as in `__init__`
+
+    def _count_recent_slots(self) -> int:
+        """Like `_count_slots`, but up to `SLOT_POLL_S` stale, and 0 during an outage."""
+        if time.monotonic() >= self._slot_count_expiry_s:
+            try:
+                self._slot_count = self._count_slots()
+            except Unavailable:  # the calls wait through an outage
+                self._slot_count = 0
+            self._slot_count_expiry_s = time.monotonic() + SLOT_POLL_S
+        return self._slot_count
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
@@ -203,12 +221,12 @@ class Pool(cpython.BasePool):
         self, func: Callable[..., T], iterable: Iterable[Iterable[Any]], chunksize: int | None = None
     ) -> list[T]:
         """Like `map`, but unpack each item into arguments. In both, Ctrl-C cancels the calls."""
-        result, calls = self._start_map(func, iterable, chunksize, None, None)
-        try:
-            result.wait()
-        except BaseException:
-            calls.interrupt()  # nobody can read the result any more
-            raise
+        rows = self._read_rows(iterable, chunksize)
+        create_calls = functools.partial(MapCalls, self._executor, self._calls)
+        with self._submitting(cpython.MapResult[T], len(rows), None, None) as (result, delivery):
+            BlockingMap(func, rows, result, delivery, create_calls, self._count_recent_slots).run(
+                chunksize, self._history
+            )
         return result.get()
 
     def map_async(
@@ -231,7 +249,15 @@ class Pool(cpython.BasePool):
         error_callback: Callable[[BaseException], object] | None = None,
     ) -> multiprocessing.pool.MapResult[T]:
         """Like `starmap`, but return a result object. See `apply_async` for the callbacks and errors."""
-        return self._start_map(func, iterable, chunksize, callback, error_callback)[0]
+        rows = self._read_rows(iterable, chunksize)
+        with self._submitting(cpython.MapResult[T], len(rows), callback, error_callback) as (
+            result,
+            delivery,
+        ):
+            calls = MapCalls(self._executor, self._calls, func, delivery)
+            calls.add_all(rows)
+            calls.close()
+        return result
 
     def imap(
         self, func: Callable[[Any], T], iterable: Iterable[Any], chunksize: int | None = 1
@@ -270,26 +296,12 @@ class Pool(cpython.BasePool):
         if not cpython.is_running(self):
             raise ValueError("Pool not running")
 
-    def _start_map(
-        self,
-        func: Callable[..., T],
-        iterable: Iterable[Iterable[Any]],
-        chunksize: int | None,
-        callback: cpython.Callback,
-        error_callback: cpython.Callback,
-    ) -> tuple[cpython.MapResult[T], MapCalls]:
+    def _read_rows(self, iterable: Iterable[Iterable[Any]], chunksize: int | None) -> list[Row]:
         self._validate_running()  # before reading the input
         rows: list[Row] = list(map(tuple, iterable))
         if chunksize is not None and rows:
             validate_chunksize(chunksize)
-        with self._submitting(cpython.MapResult[T], len(rows), callback, error_callback) as (
-            result,
-            delivery,
-        ):
-            calls = MapCalls(self._executor, self._calls, func, delivery)
-            calls.add_all(rows)
-            calls.close()
-        return result, calls
+        return rows
 
     def _start_imap(
         self,
@@ -321,12 +333,6 @@ class Pool(cpython.BasePool):
         sizes: deque[int] = deque()  # of the items that it has read ahead
         size_bytes = 0
 
-        @functools.lru_cache(1)
-        def count_slots(_period: float) -> int:
-            with contextlib.suppress(Unavailable):  # the calls wait through an outage
-                return self._count_slots()
-            return 1
-
         def is_aborted() -> bool:
             return self._is_terminated or delivery.is_finished
 
@@ -341,7 +347,7 @@ class Pool(cpython.BasePool):
                 count >= min(READ_AHEAD_ITEMS, READ_AHEAD_FACTOR * finished_count)
                 or size_bytes + count * delivery.result_bytes / finished_count >= READ_AHEAD_BYTES
             )
-            return is_large and count >= MIN_ITEMS_PER_SLOT * count_slots(time.monotonic() // SLOT_POLL_S)
+            return is_large and count >= MIN_ITEMS_PER_SLOT * (self._count_recent_slots() or 1)
 
         try:
             for item in iterable:

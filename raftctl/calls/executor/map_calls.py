@@ -17,6 +17,7 @@ from raftctl.calls.executor.state import ExecutorState
 from raftctl.calls.futures import (
     Future,
 )
+from raftctl.calls.maps.chunk_core import Forecast
 from raftctl.calls.maps.chunks import ChunkDriver
 from raftctl.calls.maps.fixed_chunks import Row, map_items
 from raftctl.calls.maps.map_env import MapEnv
@@ -33,6 +34,10 @@ class MapCalls:
         outcomes: receives them. `start` reads them from there, whereas a ``Pool`` passes them on.
         has_default_submit: False for a subclass that overrides ``submit``. As in other executors, it sees every call.
         is_lazy: see `are_lazy`.
+        forecast: see `ChunkCore`.
+
+    Attributes:
+        chunkers: one per runtime environment. Finished ones may be missing.
     """
 
     def __init__(
@@ -46,21 +51,23 @@ class MapCalls:
         auto_chunk: bool = True,
         progress: bool = False,
         is_lazy: bool = False,
+        forecast: Forecast | None = None,
     ) -> None:
         self._executor = executor  # keeps it from being garbage collected, and so shut down
         self._state = state
         self._fn = fn
         self._has_default_submit = has_default_submit
         self._auto_chunk = auto_chunk and self._has_default_submit and state.allows_chunking
+        self._forecast = forecast
         self._is_captured = False
         self._outcomes = outcomes
         self._futures: dict[int, concurrent.futures.Future[Any]] = {}  # of unread unchunked calls, by index
-        self._chunkers: list[ChunkDriver] = []  # one per runtime environment
+        self.chunkers: list[ChunkDriver] = []
         self._chunker: tuple[ChunkDriver, Deferred] | None = None  # the current one, and its placeholder
         self._env = MapEnv(state.submitter.runtime_env, is_lazy=is_lazy)
         self._is_by_name = state.submitter.runtime_env.new_references() is not None
         self._function: tuple[Call, PackedEnv] | None = None  # the current chunker's, and its environment
-        self._progress = CallProgress((), self._chunkers) if progress else None
+        self._progress = CallProgress((), self.chunkers) if progress else None
 
     def __del__(self) -> None:
         """Let the calls of a map whose iterator was discarded finish, without keeping their results."""
@@ -79,18 +86,17 @@ class MapCalls:
 
     def capture(self) -> None:
         """Pickle the function and its environment now, for all later calls, even if they cannot share a task."""
-        self._is_captured, self._auto_chunk = True, False
+        self._is_captured = True
         self._env.is_frozen = True
         with self._state.submitter.batch(self._env):
             self._start_chunking()
 
-    def add_all(self, rows: Iterable[Row]) -> None:
-        """Submit a call for each row. Ctrl-C cancels them."""
+    def add_all(self, rows: Iterable[Row]) -> int:
+        """Submit a call for each row, and return the total of `add`. Ctrl-C cancels them."""
         earlier_interrupt = interrupts.current_interrupt()
         try:
             with self._state.submitter.batch(self._env):
-                for args in rows:
-                    self.add(args)
+                return sum([self.add(args) for args in rows])
         except BaseException:
             self.close()
             if interrupts.current_interrupt() not in (None, earlier_interrupt):
@@ -100,7 +106,7 @@ class MapCalls:
     def add(self, args: Row) -> int:
         """Submit a call. Return the size of its arguments if a chunk driver holds them, and otherwise 0."""
         index = self._outcomes.count
-        if not index and self._auto_chunk:
+        if self._auto_chunk:
             self._start_chunking()
         if (size_bytes := self._add_to_chunk(args)) is not None:
             return size_bytes
@@ -115,6 +121,13 @@ class MapCalls:
         if self._progress is not None:
             self._progress.add(future)
         return 0
+
+    def try_add(self, args: Row) -> bool:
+        """Submit a call unless it would need its own task. Return whether it was submitted."""
+        if self._auto_chunk:
+            with self._state.submitter.batch(self._env):
+                self._start_chunking()
+        return self._add_to_chunk(args) is not None
 
     def add_error(self, error: BaseException) -> None:
         """Make the input's error the next outcome, so that the earlier results are not lost."""
@@ -131,6 +144,7 @@ class MapCalls:
 
     def _start_chunking(self) -> None:
         """Chunk the following items if possible. Call this inside a batch."""
+        self._auto_chunk = False
         function = self._state.submitter.prepare(self._fn, (), {}, is_chunk=True)
         if not function.future.done():  # otherwise, let each call report the error
             self._replace_chunker(function, self._env.pack(None))
@@ -138,9 +152,11 @@ class MapCalls:
     def _replace_chunker(self, function: Call, env: PackedEnv) -> None:
         self.close()
         if self._progress is None:  # which counts their calls
-            self._chunkers[:] = [chunker for chunker in self._chunkers if not chunker.done()]
-        chunker = self._state.create_chunker(self._state.submitter.with_env(function, env), self._outcomes)
-        self._chunkers.append(chunker)
+            self.chunkers[:] = [chunker for chunker in self.chunkers if not chunker.done()]
+        chunker = self._state.create_chunker(
+            self._state.submitter.with_env(function, env), self._outcomes, self._forecast
+        )
+        self.chunkers.append(chunker)
         self._chunker, self._function = (chunker, Deferred(chunker)), (function, env)
 
     def _add_to_chunk(self, args: Row) -> int | None:
@@ -174,7 +190,7 @@ class MapCalls:
                 else:
                     yield outcomes.pop()
         finally:
-            for future in reversed([*self._chunkers, *self._futures.values()]):
+            for future in reversed([*self.chunkers, *self._futures.values()]):
                 future.cancel()
             outcomes.clear()
 
@@ -205,7 +221,7 @@ class MapCalls:
     def interrupt(self) -> None:
         """Cancel this map's calls, including running ones."""
         futures = [future for future in self._futures.values() if isinstance(future, Future)]
-        for chunker in self._chunkers:
+        for chunker in self.chunkers:
             chunker.cancel()
             futures += chunker.tasks.copy()
         self._state.cancel_uncollected(futures)

@@ -31,6 +31,7 @@ from raftctl.calls.futures import (
     watch_failure,
 )
 from raftctl.calls.interpreters import stop_interpreters
+from raftctl.calls.maps.chunk_core import Forecast
 from raftctl.calls.maps.chunks import SETUP_FAILURES, ChunkDriver
 from raftctl.calls.maps.outcomes import Outcomes
 from raftctl.calls.session import IDLE_POLL_S
@@ -122,10 +123,12 @@ class ExecutorState:
         """Whether calls may share a task, which ``max_tasks_per_child`` would count as one."""
         return self.submitter.allows_chunking and not (self._setup and self._setup.max_tasks)
 
-    def create_chunker(self, function: Call, outcomes: Outcomes) -> ChunkDriver:
+    def create_chunker(self, function: Call, outcomes: Outcomes, forecast: Forecast | None) -> ChunkDriver:
         """Return a chunk driver for one ``map``'s prepared function. Raises like `track`."""
         driver = self.session.driver
-        chunker = ChunkDriver(driver, function, self._max_in_flight, outcomes, may_chunk=self.allows_chunking)
+        chunker = ChunkDriver(
+            driver, function, self._max_in_flight, outcomes, may_chunk=self.allows_chunking, forecast=forecast
+        )
         self.track(chunker)
         return chunker
 

@@ -2,7 +2,7 @@
 
 A task costs the cluster up to 10 ms of CPU time unless its commits are batched. The first calls run individually to
 measure the function; if it is fast, the rest are chunked. A chunk that hits a slow call or runs too long returns its
-unstarted calls for redistribution.
+unstarted calls for redistribution. A `Forecast` replaces the first measurement.
 
 Slow calls tend to be adjacent in the input, so calls are striped round-robin across up to `STRIPE_WIDTH` chunks.
 
@@ -19,7 +19,7 @@ import math
 import sys
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 C = TypeVar("C")
 
@@ -40,6 +40,18 @@ the program. Sending everything up front would prevent chunking whenever an inte
 
 STARTUP_S = 10.0
 """How long interpreters may take for their imports and initializer before a map's calls count as slow."""
+
+
+class Forecast(NamedTuple):
+    """Earlier evidence that a map's calls are short.
+
+    Attributes:
+        call_s: a call's expected duration.
+        slot_count: how many chunks share the calls, so that no slot stays idle if they turn out to be slow.
+    """
+
+    call_s: float
+    slot_count: int
 
 
 class ChunkSizer:
@@ -66,11 +78,14 @@ class ChunkSizer:
 
     def record(self, mean_call_s: float, ran_count: int, *, was_cut_short: bool) -> None:
         """Update the estimate from a task that ran `ran_count` calls."""
-        self._durations_s.append(max(mean_call_s, MIN_CALL_S))
+        self._durations_s.append(mean_call_s)
         self._max_sizes.append(2 * ran_count if was_cut_short else max(2 * ran_count, *self._max_sizes))
-        call_s = min(self._durations_s)
-        best_size = int(TARGET_CHUNK_S / call_s) if call_s < SHORT_CALL_S else 1
-        self.size = min(best_size, max(self._max_sizes))
+        self.size = min(_fill_chunk(min(self._durations_s)), max(self._max_sizes))
+
+
+def _fill_chunk(call_s: float) -> int:
+    """Return how many calls of this duration make a chunk."""
+    return int(TARGET_CHUNK_S / max(call_s, MIN_CALL_S)) if call_s < SHORT_CALL_S else 1
 
 
 class ChunkCore(Generic[C]):
@@ -82,11 +97,13 @@ class ChunkCore(Generic[C]):
         measure_bytes: returns the size of a call's arguments.
         count_running: returns how many of the unfinished tasks have started.
         may_chunk: if False, each call gets its own task, however short it is.
+        forecast: if given, even the first calls are chunked.
 
     Attributes:
         pending: calls that were never assigned to a task. Any thread may append to it.
         is_flushed: whether ``map`` has added all its calls, so that partial chunks need not wait.
         due_s: when to call `take_chunks` again if calls are pending or expected.
+        elapsed_s: the total duration of the measured calls.
     """
 
     def __init__(
@@ -97,6 +114,7 @@ class ChunkCore(Generic[C]):
         count_running: Callable[[], int],
         *,
         may_chunk: bool = True,
+        forecast: Forecast | None = None,
     ) -> None:
         self._may_chunk = may_chunk
         self._index_of = index_of
@@ -105,9 +123,12 @@ class ChunkCore(Generic[C]):
         self.pending: deque[C] = deque()
         self.is_flushed = False
         self.due_s = math.inf
+        self.elapsed_s = 0.0
         self._sizer = ChunkSizer(cut_count=SAMPLE_COUNT)
         self._max_in_flight = max_in_flight
-        self._width = min(STRIPE_WIDTH, max_in_flight)
+        self._width = min(forecast.slot_count if forecast else STRIPE_WIDTH, max_in_flight)
+        if forecast and may_chunk:
+            self._sizer.size = _fill_chunk(forecast.call_s)
         self._window = self._width
         self._is_measuring = True  # until the first calls finish or `WINDOW_DOUBLING_S` elapses
         self._in_flight = 0  # unfinished tasks
@@ -116,6 +137,11 @@ class ChunkCore(Generic[C]):
         self._returned: list[tuple[int, C]] = []
         self._retries: list[tuple[int, Sequence[C]]] = []  # likewise, the parts of crashed or failed chunks
         self._retry_ends: set[int] = set()  # the index of each one's last call
+
+    @property
+    def chunk_size(self) -> int:
+        """The current estimate; see `ChunkSizer.size`."""
+        return self._sizer.size
 
     @property
     def unsent_count(self) -> int:
@@ -131,9 +157,11 @@ class ChunkCore(Generic[C]):
     def is_ready(self) -> bool:
         """Whether the window is open and enough calls are waiting.
 
-        As in Nagle's algorithm, calls wait for a full stripe only while others are in flight.
+        As in Nagle's algorithm, calls wait for a full stripe only while others are in flight, or if they are the first.
         """
-        is_filling = self._in_flight and self._sizer.size > 1 and not self.is_flushed
+        is_filling = (
+            (self._in_flight or not self._finished_count) and self._sizer.size > 1 and not self.is_flushed
+        )
         min_count = self._sizer.size * self._width if is_filling else 1
         return self._in_flight < self._window and self.unsent_count >= min_count
 
@@ -211,6 +239,7 @@ class ChunkCore(Generic[C]):
         """
         self._in_flight -= 1
         self._finished_count += 1
+        self.elapsed_s += elapsed_s
         if not ran_count and not remaining and self._may_chunk:
             self._sizer.record_failure()
         # The rest of a retry must not join a large chunk again, or its calls could rerun any number of times.

@@ -29,7 +29,7 @@ from raftctl.calls.futures import (
     state_of,
     watch_failure,
 )
-from raftctl.calls.maps.chunk_core import STRIPE_WIDTH, ChunkCore
+from raftctl.calls.maps.chunk_core import STRIPE_WIDTH, ChunkCore, Forecast
 from raftctl.calls.maps.outcomes import Deferred, Outcomes
 from raftctl.calls.serialization import parts, pickling
 from raftd import errors
@@ -56,7 +56,7 @@ class ChunkDriver(Future[None]):
     Args:
         function: an argumentless call that serves as a template and is never sent.
         outcomes: receives each call's result, or a `Deferred` that raises its error.
-        may_chunk: if False, each call gets its own task.
+        may_chunk, forecast: see `ChunkCore`.
 
     Attributes:
         tasks: the futures of the unfinished chunks.
@@ -65,7 +65,14 @@ class ChunkDriver(Future[None]):
     """
 
     def __init__(
-        self, driver: CallDriver, function: Call, max_in_flight: int, outcomes: Outcomes, *, may_chunk: bool
+        self,
+        driver: CallDriver,
+        function: Call,
+        max_in_flight: int,
+        outcomes: Outcomes,
+        *,
+        may_chunk: bool,
+        forecast: Forecast | None = None,
     ) -> None:
         super().__init__()
         state_of(self).inherit_submission(state_of(function.future))
@@ -78,7 +85,12 @@ class ChunkDriver(Future[None]):
         self._context = contextvars.copy_context()  # the caller's, for the futures to capture
         # A call is its *row*: the pickled arguments, followed by the item tag.
         self._core = ChunkCore[bytes](
-            max_in_flight, _index_of, len, partial(_count_running, self.tasks), may_chunk=may_chunk
+            max_in_flight,
+            _index_of,
+            len,
+            partial(_count_running, self.tasks),
+            may_chunk=may_chunk,
+            forecast=forecast,
         )
         self._refs: dict[int, object] = {}  # by index; see `Call`
         self._close_lock = threading.RLock()  # keeps calls from being added during `close`
@@ -96,6 +108,16 @@ class ChunkDriver(Future[None]):
     def running_tasks(self) -> list[Future[Any]]:
         """The futures of the running chunks."""
         return list(filter(Future.running, self.tasks.copy()))
+
+    @property
+    def chunk_size(self) -> int:
+        """How many calls would share the next task."""
+        return self._core.chunk_size
+
+    @property
+    def elapsed_s(self) -> float:
+        """The total duration of the measured calls."""
+        return self._core.elapsed_s
 
     @property
     def needs_client(self) -> bool:
@@ -236,7 +258,9 @@ class ChunkDriver(Future[None]):
     def _start(self, rows: Sequence[bytes]) -> None:
         function = self._function
         forward_output = state_of(function.future).output_context is not None
-        task = self._context.run(Future[Any], self._driver, array("q", map(_index_of, rows)), forward_output)
+        indexes = array("q", map(_index_of, rows))
+        items = self._outcomes.items_at(indexes[0]) if len(rows) == 1 else indexes
+        task = self._context.run(Future[Any], self._driver, items, forward_output)
         state_of(task).inherit_submission(state_of(self))
         if self._first_tasks is not None and len(self._first_tasks) < STRIPE_WIDTH:
             self._first_tasks.append(task)
@@ -286,6 +310,7 @@ class ChunkDriver(Future[None]):
         self._outcomes.result_bytes += state_of(task).result_bytes
         if task.reason_code in SETUP_FAILURES and len(rows) == 1 and self.failed_count == self.finished_count:
             self._give_up(task)
+        self._core.on_finished(ran_count, elapsed_s, remaining)  # first: the reader may want the measurement
         for index, outcome in zip(items, outcomes, strict=False):
             self._refs.pop(index, None)
             if type(outcome) is Deferred:
@@ -293,7 +318,6 @@ class ChunkDriver(Future[None]):
                 watch_failure(outcome.future, state_of(self).failures)  # once per item
             self._outcomes[index] = outcome
         self._changed.set()
-        self._core.on_finished(ran_count, elapsed_s, remaining)
         self._wake()
 
     def _give_up(self, failed: Future[Any]) -> None:
@@ -313,12 +337,12 @@ class ChunkDriver(Future[None]):
         else:
             self._driver.completer.run(
                 lambda: self._driver.inbox.call_soon(
-                    partial(self._retire, task, rows, *_unpickle_outcomes(task))
+                    partial(self._retire, task, rows, *_unpickle_outcomes(task, self._outcomes))
                 )
             )
 
 
-def _unpickle_outcomes(chunk: Future[Any]) -> tuple[list[Any], int]:
+def _unpickle_outcomes(chunk: Future[Any], receiver: Outcomes) -> tuple[list[Any], int]:
     """Return the result or `Deferred` of each call that a chunk ran, and how many failed. This can run user code."""
     outcomes: list[Any] = []
     failed_count = 0
@@ -328,9 +352,9 @@ def _unpickle_outcomes(chunk: Future[Any]) -> tuple[list[Any], int]:
             if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(call_warnings.MARK):
                 outcomes.append(pickling.load_value(end.task_id, data))
             else:
-                set_outcome(future := Future[Any](None, (index,)), end, data)
+                set_outcome(future := Future[Any](None, receiver.items_at(index)), end, data)
         except BaseException as error:  # any error must reach the reader, or it would hang
-            fail_call(future := Future[Any](None, (index,)), error, end)
+            fail_call(future := Future[Any](None, receiver.items_at(index)), error, end)
         if future is not None:
             outcomes.append(Deferred(future))
             failed_count += peek_error(future) is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from raftctl.calls.futures import Future
@@ -37,6 +38,10 @@ class Outcomes:
     def __setitem__(self, index: int, outcome: object) -> None:
         if block := self._blocks.get(index // BLOCK_SIZE):  # otherwise nobody will read it
             block[index % BLOCK_SIZE] = outcome
+
+    def items_at(self, index: int) -> Sequence[int]:
+        """Return the indexes of the map items that the call at this index covers."""
+        return (index,)
 
     def append(self, outcome: object) -> None:
         """Add the next item."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -42,7 +42,7 @@ class EachRow:
         self._function = function
         self.__name__ = name
 
-    def __call__(self, start: int, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
+    def __call__(self, start: int, rows: Iterable[tuple[Any, ...]]) -> list[Any]:
         """Call the function with each argument tuple and return the results. `start` is the first one's map index."""
         os.environ[CHECKPOINT_VARIABLE] = IN_CHUNK
         if sys.byteorder != "little":
@@ -69,6 +69,22 @@ class EachRow:
 
 
 @pickled
+class EachRowUntilSlow(EachRow):
+    """Runs a group of ``Pool.map`` items that should be tiny. After `SLOW_CALL_S`, it returns the results so far."""
+
+    def __call__(self, start: int, rows: Iterable[tuple[Any, ...]]) -> list[Any]:
+        """Like `EachRow`. It runs at least one call."""
+        return super().__call__(start, _take_until(time.monotonic() + SLOW_CALL_S, rows))
+
+
+def _take_until(deadline_s: float, rows: Iterable[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
+    for row in rows:
+        yield row
+        if time.monotonic() > deadline_s:
+            return
+
+
+@pickled
 class ItemsFailed(Exception):
     """Some items in a chunk raised. This fails the task, so that it can be retried, but keeps every item's outcome.
 
@@ -90,7 +106,7 @@ class ItemsFailed(Exception):
 class EachItem(EachRow):
     """Runs a ``Client.map`` chunk. Every item has its own future, so an error does not stop the others."""
 
-    def __call__(self, start: int, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
+    def __call__(self, start: int, rows: Iterable[tuple[Any, ...]]) -> list[Any]:
         """Like `EachRow`, but raise `ItemsFailed` at the end if any call raised."""
         from raftd.calls.pickling.pickles import dump_result
         from raftd.calls.state.main_program import missing_module
@@ -123,7 +139,7 @@ class EachItem(EachRow):
         if errors:
             if len(errors) < len(results) and os.getpid() == pid:
                 run_finish_callbacks(has_returned=True)  # sends the successful items' nested calls
-            raise ItemsFailed(f"{len(errors)} of {len(rows)}; {first_error}", dump_result(results), errors)
+            raise ItemsFailed(f"{len(errors)} of {len(results)}; {first_error}", dump_result(results), errors)
         return results
 
 

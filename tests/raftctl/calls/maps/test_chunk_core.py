@@ -27,6 +27,7 @@ from raftctl.calls.maps.chunk_core import (
     WINDOW,
     WINDOW_DOUBLING_S,
     ChunkCore,
+    Forecast,
 )
 from raftd.calls.wrappers.chunks import LIMIT_S, SLOW_CALL_S
 from tests.support import EFFORT
@@ -352,3 +353,25 @@ def test_large_results_cause_bounded_resubmission() -> None:
     assert sum(map(len, sent)) < 3 * call_count  # on average, a call is sent fewer than three times
     # The chunk size recovers after the large results.
     assert len(sent) < 2 * large_count / max_large_per_chunk
+
+
+@pytest.mark.parametrize(("count", "slot_count"), [(32, 3), (3, 3), (2, 3), (100, 50)])
+def test_forecast_deals_the_complete_input_to_all_slots(count: int, slot_count: int) -> None:
+    core = ChunkCore[int](
+        10_000, int, lambda _: CALL_BYTES, lambda: 0, forecast=Forecast(FAST_CALL_S, slot_count)
+    )
+    core.pending.extend(range(count))
+    assert core.take_chunks(now_s=0.0, may_grow=True) == []
+    core.is_flushed = True
+    chunks = core.take_chunks(now_s=0.0, may_grow=True)
+    assert sorted(chunk[0] for chunk in chunks) == list(range(min(count, slot_count)))
+    assert sorted(call for chunk in chunks for call in chunk) == list(range(count))
+
+
+def test_calls_run_individually_after_a_wrong_forecast() -> None:
+    core = ChunkCore[int](10_000, int, lambda _: CALL_BYTES, lambda: 0, forecast=Forecast(FAST_CALL_S, 3))
+    core.pending.extend(range(32))
+    core.is_flushed = True
+    for chunk in core.take_chunks(now_s=0.0, may_grow=True):
+        core.on_finished(ran_count=1, elapsed_s=60.0, remaining=chunk[1:])
+    assert core.take_chunks(now_s=60.0, may_grow=False) == [[3], [4], [5]]
