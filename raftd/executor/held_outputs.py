@@ -50,6 +50,9 @@ class HeldOutputs:
     Args:
         kept_dir: returns an attempt's directory in ``kept/``.
         replace_report: reports another outcome for an attempt whose report is still unacknowledged.
+
+    Attributes:
+        directory: ``<data>/held``.
     """
 
     def __init__(
@@ -61,7 +64,7 @@ class HeldOutputs:
         self._config = config
         self._kept_dir = kept_dir
         self._replace_report = replace_report
-        self._directory = config.node.data_dir.absolute() / HELD_DIRECTORY
+        self.directory = config.node.data_dir.absolute() / HELD_DIRECTORY
         self._waiting: dict[FencingToken, _WaitingReport] = {}
 
     @property
@@ -71,7 +74,7 @@ class HeldOutputs:
 
     def held_dir(self, attempt: AttemptState) -> Path:
         """Return an attempt's ``RunRequest.held_dir``."""
-        return self._directory / self._kept_dir(attempt).name
+        return self.directory / attempt.directory_name
 
     def on_finished(
         self, attempt: AttemptState, finished: AttemptFinished | None, output: AttemptOutput
