@@ -96,14 +96,19 @@ def test_large_arguments_reach_worker_on_slow_link(site: Site, shape: Shape) -> 
     assert site.finish() == {"succeeded": 1 + CALL_COUNT}
 
 
-def test_stdout_in_reports_costs_no_lease_on_slow_link(site: Site) -> None:
+def test_stdout_and_outputs_in_reports_cost_no_lease_on_slow_link(site: Site) -> None:
     site.link.shape = SLOW_LINK
     site.start_worker()
 
-    site.client.run("raftctl run -d --array 1-100 head -c 65000 /dev/urandom")
+    script = "head -c 32500 /dev/urandom; head -c 32500 /dev/urandom > out{}"
+    site.client.run(f"raftctl run -d --array 1-100 --out 'out{{}}' '{script}'")
     site.client.run("raftctl wait last", timeout_s=TIMEOUT_S)
 
-    assert int(site.client.run("raftctl result last | wc -c")) == 100 * 65_000
+    assert int(site.client.run("raftctl result last | wc -c")) == 100 * 32_500
+    assert (
+        int(site.client.run("raftctl result last --into got >&2 && cat got/* | wc -c").split()[-1])
+        == 100 * 32_500
+    )
     assert site.finish() == {"succeeded": 101}
 
 
