@@ -1,7 +1,8 @@
 """raftd's connection to one slot process: control frames, output pipes and blob transfers.
 
 Once a task exceeds its output retention limit, reads are throttled to one pipe buffer per ``_THROTTLE_S``.
-This keeps the event loop responsive without blocking or killing the task.
+This keeps the event loop responsive without blocking or killing the task. Output that a client waits for is not
+throttled, but beyond that limit it is read in large pieces, because each read costs a message to the client.
 """
 
 from __future__ import annotations
@@ -42,13 +43,12 @@ from raftd.spec.records import BlobRef
 log = logging.getLogger(__name__)
 
 _CHUNK_BYTES = 65_536
-_MAX_READ_BYTES = 262_144
 _PIPE_BYTES = 1024 * 1024
 _THROTTLE_S = 0.02
 _SHRINK_DELAY_S = 1.0
 
 _COALESCE_S = 0.002
-"""Read delay that coalesces a busy slot's reports. Handling 40 as a batch halves the cost per report."""
+"""Read delay that coalesces a busy slot's reports or output. Handling 40 reports as a batch halves their cost."""
 
 
 class LinkHandler(Protocol):
@@ -295,14 +295,18 @@ class _OutputPipe:
             self._loop.remove_reader(self.fd)
             return
         is_dropped = self.pipes is not None if output is None else output.is_over_limit(self._stream)
-        if not is_dropped:
-            self._read(min(size, _MAX_READ_BYTES))
-            return
-        if output is not None and size >= self._normal_bytes // 2:
-            self._enlarge()  # so that throttling does not slow the task down
+        is_bulk = output is not None and output.is_long(self._stream)
+        if is_bulk and size >= self._normal_bytes // 2:
+            self._enlarge()  # so that pausing does not slow the task down
         self._read(size)
+        if is_dropped:
+            self._pause(_THROTTLE_S)
+        elif is_bulk and size < fds.pipe_capacity(self.fd) // 2:
+            self._pause(_COALESCE_S)
+
+    def _pause(self, delay_s: float) -> None:
         self._loop.remove_reader(self.fd)
-        self._resume_timer = self._loop.call_later(_THROTTLE_S, self._resume_reading)
+        self._resume_timer = self._loop.call_later(delay_s, self._resume_reading)
 
     def _is_hung_up(self) -> bool:
         """Return whether all writers have closed the pipe."""
@@ -320,7 +324,7 @@ class _OutputPipe:
         output = self._handler.current_output(self._link, self.pipes) if size else None
         while size > 0:
             try:
-                data = os.read(self.fd, min(size, _MAX_READ_BYTES))
+                data = os.read(self.fd, min(size, _PIPE_BYTES))
             except BlockingIOError:
                 return
             if not data:
@@ -481,7 +485,7 @@ class BlobTransfers:
 
     async def _put_file(self, request: StoreBlob, task_id: int, is_partial: bool) -> BlobResponse:
         path = Path(os.fsdecode(request.path))
-        if request.is_temporary:
+        if request.is_temporary and not is_partial:  # only a copy is admitted as a partial file
             ref = await self._put_owned(await _take(path), task_id, "a blob")
         else:
             ref = await _retry(lambda: self._put_copy(path, task_id, is_partial), f"storing blob {path}")

@@ -191,9 +191,13 @@ class AttemptOutput:
         if self._changed is not None:
             self._changed.set()
 
+    def is_long(self, stream: str) -> bool:
+        """Return whether this stream exceeds the retention limit."""
+        return self.length(stream) > self._limit
+
     def is_over_limit(self, stream: str) -> bool:
-        """Return whether this stream exceeds the retention limit, so that reading it is throttled."""
-        return stream in self._writers and self._writers[stream].position > self._limit
+        """Return whether this stream is long and no client waits for it, so that reading it is throttled."""
+        return self.is_long(stream)
 
     def tail(self, stream: str) -> bytes:
         """Return a stream's last 4 KiB, from memory, so that disk errors do not affect it."""

@@ -9,6 +9,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
@@ -64,9 +65,10 @@ while capacity() > normal:
     select.select([], [], [], 0.05)"""
 
 
-async def test_pipe_is_enlarged_only_during_a_flood(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_client", [False, True])
+async def test_pipe_is_enlarged_only_during_a_flood(tmp_path: Path, has_client: bool) -> None:
     async with ExecutorHarness(tmp_path, output_limit_bytes=50_000) as harness:
-        report = await harness.run(program_task(1, FLOOD_THEN_WAIT))
+        report = await harness.run(replace(program_task(1, FLOOD_THEN_WAIT), complete_output=has_client))
         assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
 
 
