@@ -130,6 +130,7 @@ class _Extractor:
         self._masks: dict[str, int] = {}  # directory name -> mode bits to clear on its entries
         self._links: list[tarfile.TarInfo] = []
         self._times_ns: dict[Path, int] = {}
+        self._last_parent: str | None = None  # a directory that is known to exist
 
     def entry_error(self, member: tarfile.TarInfo) -> OSError:
         """Return the error for an entry that ``pack`` would not produce."""
@@ -161,7 +162,9 @@ class _Extractor:
     def _write_file(self, member: tarfile.TarInfo, source: IO[bytes], path: Path, mode: int) -> None:
         time_ns = _mtime_ns(member)
         if not (self._in_place and _create_file(path, source, mode, time_ns, self._before_write)):
-            path.parent.mkdir(parents=True, exist_ok=True)
+            if (parent := os.path.dirname(path)) != self._last_parent:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                self._last_parent = parent
             install = partial(self._install, member)
             # Task directories do not outlive a reboot, and a download syncs all its files together.
             with (

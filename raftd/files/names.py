@@ -16,7 +16,6 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftd.errors import InvalidArguments
@@ -69,7 +68,13 @@ def check_pattern(pattern: str) -> str:
 
 def is_output(name: str, patterns: Sequence[str]) -> bool:
     """Return whether an output pattern matches the file or one of its parent directories."""
-    return any(_matches_prefix(Path(name).parts, Path(pattern).parts) for pattern in patterns)
+    parts = _split(name)
+    return any(_matches_prefix(parts, _split(pattern)) for pattern in patterns)
+
+
+def _split(path: str) -> list[str]:
+    """Return a path's components, much faster than ``Path.parts``. A download does this for every file."""
+    return ["/"] * path.startswith("/") + [part for part in path.split("/") if part not in ("", ".")]
 
 
 def _matches_prefix(parts: Sequence[str], pattern: Sequence[str]) -> bool:

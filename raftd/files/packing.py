@@ -9,7 +9,6 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
-from raftd.base.paths import is_dir, is_symlink
 from raftd.files.names import TASK_DIR
 
 if TYPE_CHECKING:
@@ -27,9 +26,16 @@ def blocked_bits(directory_mode: int) -> int:
     return (~directory_mode & 0o011) * 0o7
 
 
-def effective_mode(path: Path, name: str, packed: Container[str] = ()) -> int:
-    """Return a file's mode, restricted by any private directory in its name that is not packed with it."""
-    mode = path.stat().st_mode & 0o1777
+def effective_mode(path: Path, name: str) -> int:
+    """Return a file's mode, restricted by any private directory in its name."""
+    return _restrict_mode(path.stat().st_mode, path, name, ())
+
+
+def _restrict_mode(mode: int, path: Path, name: str, packed: Container[str]) -> int:
+    """Like ``effective_mode``, but stop at the first directory that is packed with the file."""
+    mode &= 0o1777
+    if name.removesuffix("/").rpartition("/")[0] in packed:  # the common case, which needs no slow `parents`
+        return mode
     for parent, directory in zip(Path(name).parents[:-1], path.parents, strict=False):
         if str(parent) in packed or parent.name != directory.name:
             break
@@ -53,9 +59,7 @@ def resolve_downward_link(name: str, target: str) -> str:
 
 
 def _links_to_file(name: str, files: Mapping[str, Path]) -> bool:
-    target = (
-        files.get(resolve_downward_link(name, os.readlink(files[name]))) if is_symlink(files[name]) else None
-    )
+    target = files.get(resolve_downward_link(name, os.readlink(files[name])))
     return target is not None and stat.S_ISREG(target.lstat().st_mode)
 
 
@@ -91,13 +95,16 @@ def pack(
         tar.copybufsize = _COPY_BYTES  # type: ignore[attr-defined]  # missing from the stubs
         for name, path in sorted(files.items()):
             member = tarfile.TarInfo("." if f"{name}/" == root else name.removeprefix(root))
-            member.mode = effective_mode(path, name, files)
-            if _links_to_file(name, files) if links is None else name in links:
+            own_status = os.lstat(path)
+            is_link = stat.S_ISLNK(own_status.st_mode)
+            status = path.stat() if is_link else own_status
+            member.mode = _restrict_mode(status.st_mode, path, name, files)
+            if (is_link and _links_to_file(name, files)) if links is None else name in links:
                 member.type, member.linkname = tarfile.SYMTYPE, os.readlink(path)
-            elif is_dir(path):
+            elif stat.S_ISDIR(status.st_mode):
                 member.type = tarfile.DIRTYPE
             if directory_times or not member.isdir():
-                time_ns = path.stat(follow_symlinks=not member.issym()).st_mtime_ns
+                time_ns = (own_status if member.issym() else status).st_mtime_ns
                 seconds, rest_ns = divmod(abs(time_ns), 10**9)  # make compares sub-second mtimes
                 member.pax_headers = {"mtime": f"{'-' if time_ns < 0 else ''}{seconds}.{rest_ns:09}"}
             if member.isreg():

@@ -66,6 +66,8 @@ def reject_special_file(path: Path) -> None:
 
 def describe_special(path: Path) -> str:
     """Return a description such as "a named pipe", or "" for a regular file or directory."""
+    if is_file(path):
+        return ""
     if not exists(path):
         return "a broken symlink" if is_symlink(path) else ""
     mode = path.stat().st_mode
@@ -106,7 +108,8 @@ def _walk(
             path, entry_name = directory / entry.name, prefix + entry.name
             if skip and skip(path):
                 continue
-            if is_dir(path):
+            # Lenient: the listing's file type saves a `stat` per file, and `is_dir` examines the rest.
+            if not entry.is_file(follow_symlinks=False) and is_dir(path):
                 if is_symlink(path):
                     links.add((_file_id(directory), entry.name))
                     link_visits += 1

@@ -61,11 +61,14 @@ class Link(Protocol):
         """Fetch a blob and return its local path. See ``Blobs.get`` for errors."""
         ...
 
-    def store_blob(self, source: bytes | Path, *, is_intermediate: bool = False) -> str:
+    def store_blob(
+        self, source: bytes | Path, *, is_intermediate: bool = False, is_temporary: bool = False
+    ) -> str:
         """Store a blob in the cluster and return its digest. See ``Blobs.put`` for errors.
 
         Args:
             is_intermediate: the bytes are a Dask value, which the task's record must not retain.
+            is_temporary: nobody needs the file afterwards, so the node may move it instead of copying it.
         """
         ...
 
@@ -193,6 +196,7 @@ class TaskContext:
                 lambda: self.workdir,
                 self._link.report_claim,
                 self._layout,
+                lambda path: self._link.store_blob(path, is_temporary=True),
             )
         return self._files
 

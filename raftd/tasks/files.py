@@ -83,6 +83,7 @@ class TaskFiles(Mapping[str, Path]):
         fetch, store, workdir: the task context's ``input``, ``blobs.put`` and ``workdir``.
         _on_claimed: called with the size of each ``SpaceClaim``, before anything is written.
         _layout: None for a task of ``Edition.V1``.
+        _store_temporary: like ``store``, but it may move or delete the file.
     """
 
     def __init__(
@@ -93,7 +94,9 @@ class TaskFiles(Mapping[str, Path]):
         workdir: Callable[[], Path],
         _on_claimed: Callable[[int], None] = ignore_size,
         _layout: FileLayout | None = None,
+        _store_temporary: Callable[[Path], str] | None = None,
     ) -> None:
+        self._put_temporary = _store_temporary or store
         self._on_claimed = _on_claimed
         self._layout, self._keeps_modes = _layout or FileLayout(), _layout is not None
         self._stats = {name: FileStat.unpack(data) for name, data in self._layout.stats.items()}
@@ -231,7 +234,7 @@ class TaskFiles(Mapping[str, Path]):
             name = f"{name.removesuffix('/')}/"
             self._store_archive(archive_entries(source, name), name)
         else:
-            self._store(source, name.removesuffix("/"))
+            self._store(source, name.removesuffix("/"), self._put)
 
     def _record_baseline(self, patterns: Sequence[str], directory: Path) -> None:
         """Create the output directories, and record the baseline, so that ``_find_outputs`` skips unmodified files."""
@@ -320,16 +323,16 @@ class TaskFiles(Mapping[str, Path]):
 
         try:
             pack(files, archive, name, directory_times=True, edit=edit if self._keeps_modes else None)
-            self._store(archive, name)
+            self._store(archive, name, self._put_temporary)
         finally:
             archive.unlink(missing_ok=True)
 
-    def _store(self, source: Path, name: str) -> None:
+    def _store(self, source: Path, name: str, put: Callable[[Path], str]) -> None:
         status = source.stat()
         mode = self._restore_mode(name, source, effective_mode(source, name) & 0o777)
         time_ns = clamp_time_ns(status.st_mtime_ns)
         try:
-            self._outputs[name] = (self._put(source), status.st_size, mode, time_ns)
+            self._outputs[name] = (put(source), status.st_size, mode, time_ns)
         except OSError as error:  # name the output, not a path that is about to disappear
             raise OSError(f"{name}: {error.__cause__ or error}") from error
 

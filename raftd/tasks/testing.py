@@ -118,7 +118,9 @@ class _LocalLink:
             raise OSError(f"blob {digest} does not exist")
         return path
 
-    def store_blob(self, source: bytes | Path, *, is_intermediate: bool = False) -> str:
+    def store_blob(
+        self, source: bytes | Path, *, is_intermediate: bool = False, is_temporary: bool = False
+    ) -> str:
         """Store a blob and return its digest."""
         data = source if isinstance(source, bytes) else source.read_bytes()
         digest = digest_of(data)

@@ -174,10 +174,12 @@ class AttemptLink:
         self._require_main_thread()
         return self._blobs.fetch(digest)
 
-    def store_blob(self, source: bytes | Path, *, is_intermediate: bool = False) -> str:
+    def store_blob(
+        self, source: bytes | Path, *, is_intermediate: bool = False, is_temporary: bool = False
+    ) -> str:
         """Block until raftd has stored a blob, and return its digest."""
         self._require_main_thread()
-        return self._blobs.store(source, is_intermediate=is_intermediate)
+        return self._blobs.store(source, is_intermediate=is_intermediate, is_temporary=is_temporary)
 
     def _require_main_thread(self) -> None:
         if get_ident() != self._main_thread:

@@ -47,11 +47,13 @@ class BlobRequests:
         response = self._request_blob(lambda request_id: FetchBlob(request_id, digest), f"blob {digest}: ")
         return Path(os.fsdecode(response.path))
 
-    def store(self, source: bytes | Path, *, is_intermediate: bool = False) -> str:
+    def store(
+        self, source: bytes | Path, *, is_intermediate: bool = False, is_temporary: bool = False
+    ) -> str:
         """Block until raftd has stored a blob, and return its digest."""
         if isinstance(source, Path):
             try:
-                return self._try_inline(source) or self._store_file(source, is_temporary=False)
+                return self._try_inline(source) or self._store_file(source, is_temporary=is_temporary)
             except OSError as error:
                 raise type(error)(f"blob {source}: {error}") from error
         # The name is unique, because raftd may still claim the file of an interrupted request.

@@ -210,6 +210,7 @@ class FakeStore:
         self.blobs: dict[str, bytes] = {}
         self.pending_errors: list[Exception] = []
         self.puts = 0
+        self.adoptions = 0
         self.partial_names: list[str] = []
         self.partial_errors: dict[str, Exception] = {}  # by file name
         self.fetches = 0
@@ -231,6 +232,7 @@ class FakeStore:
         return UploadProgress()
 
     async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
+        self.adoptions += 1
         return await self.put_file(source.path, task_id)
 
     async def put_frames(self, frames: AsyncIterator[bytes], size_bytes: int, task_id: int) -> BlobRef:

@@ -13,6 +13,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.base.digests import digest_of
 from raftd.errors import QueueFull, StorageError, Unavailable
@@ -44,6 +45,15 @@ async def test_storing_a_large_result_is_retried(tmp_path: Path, size_bytes: int
         assert harness.store.blobs[report.result.digest] == b"x" * size_bytes
         assert harness.store.puts == 3  # two failures, then success
         assert not list((tmp_path / "work").rglob("*.result"))
+
+
+async def test_large_output_archive_is_moved_but_a_tasks_file_is_copied(tmp_path: Path) -> None:
+    script = "mkdir made; head -c 1100000 /dev/zero | tee made/a >file"
+    async with ExecutorHarness(tmp_path) as harness:
+        assignment = replace(make_assignment(1, "shell", "sh", "-c", script), outputs=("made", "file"))
+        report = await harness.run(assignment)
+        assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
+        assert (harness.store.puts, harness.store.adoptions) == (2, 1)
 
 
 async def test_result_that_cannot_be_stored_counts_as_a_crash(tmp_path: Path) -> None:

@@ -33,7 +33,9 @@ class UnreadableLink:
     def fetch_blob(self, digest: str) -> Path:
         return Path("/proc/self/mem")  # reading address 0 fails with EIO
 
-    def store_blob(self, source: bytes | Path, *, is_intermediate: bool = False) -> str:
+    def store_blob(
+        self, source: bytes | Path, *, is_intermediate: bool = False, is_temporary: bool = False
+    ) -> str:
         raise NotImplementedError
 
     def report_claim(self, size_bytes: int) -> None:

@@ -18,7 +18,9 @@ class FakeLink:
     def fetch_blob(self, digest: str) -> Path:
         return self.directory / digest
 
-    def store_blob(self, source: bytes | Path, *, is_intermediate: bool = False) -> str:
+    def store_blob(
+        self, source: bytes | Path, *, is_intermediate: bool = False, is_temporary: bool = False
+    ) -> str:
         return "0" * 64
 
     def report_claim(self, size_bytes: int) -> None:

@@ -26,7 +26,9 @@ class FaultyLink(_LocalLink):
             raise self.error
         return super().fetch_blob(digest)
 
-    def store_blob(self, source: bytes | Path, *, is_intermediate: bool = False) -> str:
+    def store_blob(
+        self, source: bytes | Path, *, is_intermediate: bool = False, is_temporary: bool = False
+    ) -> str:
         if self.error:
             raise self.error
         return super().store_blob(source)
