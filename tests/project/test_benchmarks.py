@@ -17,7 +17,7 @@ import pytest
 
 from scripts.lib.bench import cpu_job, measure, peers, release, report, results, rounds, systems
 from scripts.lib.bench.functions import multiply
-from scripts.lib.bench.metrics import KILLED_JOB, METRICS, OURS, TITLES
+from scripts.lib.bench.metrics import KILLED_JOB, METRICS, OURS, TITLES, filter_supported
 from scripts.lib.bench.verdicts import Outcome, Verdict, judge
 
 RUN = results.Run(
@@ -54,7 +54,8 @@ def read_rows(table: str) -> list[list[str]]:
         pytest.param("map", [190, 200, 210], [90, 100, 110], Verdict(Outcome.WIN, 2), id="higher rate"),
         pytest.param("call_ms", [190, 200, 210], [90, 100, 110], Verdict(Outcome.LOSS, 2), id="higher time"),
         pytest.param("map", [105, 200, 210], [90, 100, 110], Verdict(Outcome.TIE), id="overlapping ranges"),
-        pytest.param("map", [104], [100], Verdict(Outcome.TIE), id="close medians"),
+        pytest.param("map", [104, 104], [100, 100], Verdict(Outcome.TIE), id="close medians"),
+        pytest.param("map", [115], [100], Verdict(Outcome.TIE), id="close single rounds"),
         pytest.param("idle_cpu", [3], [0], Verdict(Outcome.LOSS), id="no measurable cost"),
         pytest.param(KILLED_JOB, [9], [TIMED_OUT], Verdict(Outcome.WIN), id="theirs unfinished"),
         pytest.param(KILLED_JOB, [TIMED_OUT], [9], Verdict(Outcome.LOSS), id="ours unfinished"),
@@ -69,38 +70,51 @@ def test_verdict(
 
 
 def test_wins_and_ties_are_listed_beside_losses() -> None:
-    run = make_run("map", ours=[100], dask=[50], pool=[101], ray=[300])
+    run = make_run("map", ours=[100], dask=[50], pool=[101], joblib=[300])
     assert read_rows(report.render_verdicts(run))[2:] == [
-        [METRICS["map"].title, "100/s", "Dask (2x)", "process pool", "Ray (3x)"]
+        [METRICS["map"].title, "100/s", "Dask (2x)", "process pool", "joblib (3x)"]
     ]
 
 
-def test_results_have_one_column_per_system() -> None:
-    run = make_run(KILLED_JOB, ours=[10, 20, 30], dask=[TIMED_OUT] * 3, ray=[10, 10, TIMED_OUT])
-    headings, _, _, killed, *_ = read_rows(report.render_results(run))
-    cells = dict(zip(headings, killed, strict=True))
-    assert cells[OURS] == "20 ms<br>(10 to 30)"
-    assert cells["Dask"] == report.UNFINISHED
-    assert cells["Ray"] == f"{report.UNFINISHED} in 1 of 3 rounds"
-    assert cells["Celery"] == report.MISSING
+@pytest.mark.parametrize(
+    ("ours", "cell"),
+    [
+        ([10, 20, 30], "20 ms"),
+        ([TIMED_OUT] * 3, "did not finish"),
+        ([10, 10, TIMED_OUT], "did not finish in 1 of 3 rounds"),
+    ],
+)
+def test_unfinished_rounds_are_published(ours: list[float | str], cell: str) -> None:
+    assert read_rows(report.render_verdicts(make_run(KILLED_JOB, ours=ours, ray=[10])))[2][1] == cell
 
 
-def test_every_metric_is_in_one_table() -> None:
-    assert sorted(key for keys in report.RESULT_TABLES.values() for key in keys) == sorted(METRICS)
+def test_every_metric_has_one_row() -> None:
+    assert sorted(report.VERDICT_ORDER) == sorted(METRICS)
+
+
+def test_default_run_measures_the_summary() -> None:
+    for system in (OURS, *report.HEADLINE_PEERS):
+        keys = set().union(*measure.group_metrics(system, is_full=False))
+        assert system in measure.DEFAULT_SYSTEMS
+        assert keys >= set(filter_supported(system, [*report.HEADLINES, KILLED_JOB]))
+
+
+def test_origin_is_stated_once_unless_runs_differ() -> None:
+    runs = {results.COMPARISON: RUN, results.FEATURES: RUN}
+    assert report.render_origin(runs).count("abc") == 1
+    assert "def" in report.render_origin(runs | {results.FAILOVER: replace(RUN, commit="def")})
 
 
 @pytest.mark.parametrize("killed", [14_000, TIMED_OUT])
-def test_summaries_stay_short_whoever_wins(killed: float | str) -> None:
+def test_summary_stays_short_whoever_wins(killed: float | str) -> None:
     ours = dict.fromkeys(METRICS, 12_000) | {KILLED_JOB: killed}
     for factors in itertools.product((1 / 120, 1, 120), repeat=len(report.HEADLINES)):
         theirs = {key: 12_000 * factor for key, factor in zip(report.HEADLINES, factors, strict=True)}
         figures: dict[str, list[results.Figures]] = {OURS: [ours], "dask": [theirs], "ray": [theirs]}
         runs = {results.COMPARISON: replace(RUN, version="1.3.0.dev0", figures=figures), "failover": FAILOVER}
-        summary, conclusions = report.render_summary(runs), report.render_conclusions(runs)
+        summary = report.render_summary(runs)
         assert len(summary.splitlines()) <= 5
-        assert len(re.findall(r"\.(?:\s|$)", conclusions)) == 3
-        for text in (summary, conclusions):
-            assert (report.UNFINISHED in " ".join(text.split())) == (killed == TIMED_OUT)
+        assert (report.UNFINISHED in " ".join(summary.split())) == (killed == TIMED_OUT)
 
 
 @pytest.mark.parametrize(
@@ -112,12 +126,12 @@ def test_worst_failover_is_published(failure: list[results.Figures], cell: str) 
     figures = {"500": [SURVIVED] * 3, "750": [SURVIVED, *failure, SURVIVED], "1000": [SURVIVED] * 3}
     run = replace(FAILOVER, figures=figures)
     assert re.findall(r"\d+", report.describe_survivors(run)) == ["3", "500", "750"]
-    assert read_rows(report.render_sizing(run, *report.SIZING_TABLES["failover"]))[3][:2] == ["750", cell]
+    assert read_rows(report.render_sizing(run, results.FAILOVER))[3][:2] == ["750", cell]
 
 
 def test_new_results_make_all_outputs_stale_until_written(tmp_path: Path) -> None:
-    outputs = {*report.PAGES, report.CHART}
-    (tmp_path / report.CHART).parent.mkdir(parents=True)
+    outputs = set(report.PAGES)
+    (tmp_path / results.PATH).parent.mkdir(parents=True)
     for name in (*outputs, results.PATH):
         shutil.copy(results.ROOT / name, tmp_path / name)
 

@@ -3,11 +3,12 @@
 import argparse
 import sys
 
-from scripts.lib.bench import measure, release, report, running_cluster
+from scripts.lib.bench import features, measure, release, report, running_cluster
 
 COMMANDS = {
     "run": measure.main,
     "report": report.main,
+    "features": features.main,
     "release": release.main,
     "cluster": running_cluster.main,
 }

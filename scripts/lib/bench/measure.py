@@ -3,31 +3,37 @@
 from __future__ import annotations
 
 import argparse
-import math
 import os
 import sys
 import tempfile
-import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from scripts.lib.bench import cpu_job, large_map, leader, long_queue, peers, report, results
+from scripts.lib.bench import cpu_job, features, large_map, leader, long_queue, peers, report, results
 from scripts.lib.bench.machine import start_run
-from scripts.lib.bench.metrics import JOB_METRICS, METRICS, TITLES, filter_supported
+from scripts.lib.bench.metrics import JOB_METRICS, METRICS, OURS, TITLES, filter_supported
 from scripts.lib.bench.peers import log
-from scripts.lib.bench.results import COMPARISON, ROOT, Figures, Run
+from scripts.lib.bench.results import COMPARISON, FAILOVER, FEATURES, ROOT, Figures, Run
 
-ROUNDS = 3
-QUICK_LIMIT_S = 465.0
-"""Leaves time for startup and cleanup within eight minutes."""
-QUICK_SYSTEM_LIMIT_S = 180.0
-"""Keeps a system that hangs from using all the others' time."""
+FULL_ROUNDS = 3
+SYSTEM_LIMIT_S = 180.0
+"""Keeps a system that hangs from holding up the others."""
+
+# What a run without --full measures. It must fit into eight minutes on two cores.
+DEFAULT_SYSTEMS = tuple(name for name in TITLES if name != "dbos")
+DEFAULT_JOB_SYSTEMS = (OURS, *report.HEADLINE_PEERS)
+DEFAULT_METRICS = tuple(key for key in METRICS if key != "batches")
+DEFAULT_FAILOVER = "1000"
+PUBLISHED_FEATURES = (
+    *("run", "array", "shared", "staged", "undeclared", "in-files", "out-files", "in-bytes", "out-bytes"),
+    *("print", "checkpoints", "render", "share"),
+)
 
 SIZING: dict[str, dict[str, Callable[[], Figures]]] = {
-    "failover": {str(count): partial(leader.run_failover, count) for count in (250, 500, 750, 1_000)},
+    FAILOVER: {str(count): partial(leader.run_failover, count) for count in (250, 500, 750, 1_000)},
     "workers": {str(count): partial(leader.run_array, count) for count in (10, 200, 1_000)},
     "million": {
         "100 job arrays": partial(long_queue.run_queue, long_queue.submit_array, 1_000_000),
@@ -40,26 +46,24 @@ SIZING: dict[str, dict[str, Callable[[], Figures]]] = {
         "1,000,000, `buffersize=1000`": partial(large_map.run_map, 1_000_000, 1000),
     },
 }
-"""The sizing benchmarks and their cases."""
-SIZING_ROUNDS = {"failover": 3}
-"""The sizing benchmarks that run more than once, and publish their worst result."""
+"""The sizing benchmarks and their cases. Only the failovers are published; the others are printed."""
 
 
 def _parse_args(arguments: Sequence[str]) -> argparse.Namespace:
-    names = [*TITLES, *SIZING]
+    names = [*TITLES, FEATURES, *SIZING]
     parser = argparse.ArgumentParser(prog="scripts/bench run", description=main.__doc__)
     add = parser.add_argument
-    add("names", nargs="*", metavar="NAME", help=f"repeat only these, and keep the rest: {', '.join(names)}")
+    add("names", nargs="*", metavar="NAME", help=f"measure only these, and keep the rest: {', '.join(names)}")
     add(
-        "--quick",
+        "--full",
         action="store_true",
-        help="one round of the short benchmarks; stops after 8 minutes",
+        help=f"{FULL_ROUNDS} rounds instead of one, with the slow systems, metrics and failover sizes",
     )
     add(
         "--scale",
         type=float,
         default=1.0,
-        help="shrink the comparison by this factor, to test the benchmarks",
+        help="shrink the comparison and the features by this factor, to test the benchmarks",
     )
     add(
         "--environments",
@@ -73,17 +77,27 @@ def _parse_args(arguments: Sequence[str]) -> argparse.Namespace:
         parser.error(f"unknown system or benchmark: {unknown[0]}")
     if options.scale <= 0:
         parser.error("--scale must be greater than 0")
-    options.names = options.names or (list(TITLES) if options.quick else names)
     return options
 
 
 def main(arguments: Sequence[str]) -> None:
     """Measure this project and other systems, and update the published figures."""
     options = _parse_args(arguments)
-    systems = [name for name in TITLES if name in options.names]
+    names = options.names or [*(TITLES if options.full else DEFAULT_SYSTEMS), FEATURES, FAILOVER]
+    systems = [name for name in TITLES if name in names]
+    runners = _install(systems, options.environments.absolute())
+    run = start_run(FULL_ROUNDS if options.full else 1, options.scale)
+    if run.is_trial:
+        log(
+            f"warning: the figures will be marked as a trial (scale {run.scale:g}, {run.busy_percent}% CPU use)"
+        )
     try:
-        failed = _compare(systems, options) if systems else []
-        failed += [name for name in SIZING if name in options.names and not _run_sizing(name)]
+        failed = _compare(run, systems, runners, options) if systems else []
+        if FEATURES in names and not _run_features(run):
+            failed.append(FEATURES)
+        failed += [
+            name for name in SIZING if name in names and not _run_sizing(run, name, is_full=options.full)
+        ]
     finally:
         report.write()
     if failed:
@@ -104,53 +118,64 @@ def keep_other_systems(run: Run, previous: Run, systems: Sequence[str]) -> Run:
     return replace(run, figures=kept, task_steps=previous.task_steps if kept else run.task_steps)
 
 
-def _compare(systems: Sequence[str], options: argparse.Namespace) -> list[str]:
-    """Measure the systems in interleaved rounds, and return those with missing figures."""
-    peers.require_namespaces()
-    installer = peers.Installer(options.environments.absolute())
-    runners = {
+def _install(systems: Sequence[str], directory: Path) -> dict[str, peers.Runner]:
+    """Return the runners of the systems that could be installed."""
+    if systems:
+        peers.require_namespaces()
+    installer = peers.Installer(directory)
+    return {
         name: peers.Runner(name, python, installer.path)
         for name in systems
         if (python := installer.prepare(name))
     }
-    run = replace(start_run(1 if options.quick else ROUNDS, options.scale), task_steps=cpu_job.calibrate())
-    run = keep_other_systems(run, results.load()[COMPARISON], systems)
-    if run.is_trial:
-        log(
-            f"warning: the figures will be marked as a trial (scale {run.scale:g}, {run.busy_percent}% CPU use)"
-        )
 
-    deadline_s = time.monotonic() + (QUICK_LIMIT_S if options.quick else math.inf)
-    limit_s = QUICK_SYSTEM_LIMIT_S if options.quick else peers.TIMEOUT_S
-    groups = [[key for key in METRICS if key not in JOB_METRICS]]
-    if not options.quick:
-        groups.append(list(JOB_METRICS))
+
+def group_metrics(system: str, *, is_full: bool) -> list[list[str]]:
+    """Return the metrics to measure on a system. Each group needs a fresh instance of it."""
+    keys = filter_supported(system, METRICS if is_full else DEFAULT_METRICS)
+    groups = [[key for key in keys if key not in JOB_METRICS]]
+    if is_full or system in DEFAULT_JOB_SYSTEMS:
+        groups.append([key for key in keys if key in JOB_METRICS])
+    return list(filter(None, groups))
+
+
+def _compare(
+    run: Run, systems: Sequence[str], runners: Mapping[str, peers.Runner], options: argparse.Namespace
+) -> list[str]:
+    """Measure the systems in interleaved rounds, and return those with missing figures."""
+    run = replace(run, task_steps=cpu_job.calibrate(), figures={})
+    if options.names:
+        run = keep_other_systems(run, results.load()[COMPARISON], systems)
+    groups = {name: group_metrics(name, is_full=options.full) for name in systems}
+    timeout_s = peers.TIMEOUT_S if options.full else SYSTEM_LIMIT_S
     for name in peers.interleave(list(runners), run.rounds):
-        timeout_s = min(limit_s, deadline_s - time.monotonic())
-        if timeout_s <= 0:
-            log(f"skipping {name}: the time limit was reached")
-            continue
         figures: Figures = {}
-        for group in groups:
-            if keys := filter_supported(name, group):
-                figures |= peers.measure(runners[name], keys, run.scale, timeout_s, run.task_steps)
+        for keys in groups[name]:
+            figures |= peers.measure(runners[name], keys, run.scale, timeout_s, run.task_steps)
         run.figures.setdefault(name, []).append(figures)
         results.save(COMPARISON, run)
     return [
         name
         for name in systems
-        if any(
-            len(run.values(name, key)) < run.rounds
-            for group in groups
-            for key in filter_supported(name, group)
-        )
+        if any(len(run.values(name, key)) < run.rounds for keys in groups[name] for key in keys)
     ]
 
 
-def _run_sizing(benchmark: str) -> bool:
+def _run_features(run: Run) -> bool:
+    """Time the published features. Return whether all succeeded."""
+    run = features.measure(run, features.draw_sizes(PUBLISHED_FEATURES, run.scale))
+    results.save(FEATURES, run)
+    return features.is_complete(run, PUBLISHED_FEATURES)
+
+
+def _run_sizing(run: Run, benchmark: str, *, is_full: bool) -> bool:
     """Run each case in a temporary state directory. Return whether all succeeded."""
     cases = SIZING[benchmark]
-    run = replace(start_run(SIZING_ROUNDS.get(benchmark, 1)), figures={case: [] for case in cases})
+    if benchmark != FAILOVER:
+        run = replace(run, rounds=1)
+    elif not is_full:
+        cases = {DEFAULT_FAILOVER: cases[DEFAULT_FAILOVER]}
+    run = replace(run, figures={case: [] for case in cases})
     for name in [name for name in os.environ if name.startswith(("RAFTCTL_", "RAFTD_"))]:
         del os.environ[name]
     for case in peers.interleave(list(cases), run.rounds):
@@ -161,5 +186,7 @@ def _run_sizing(benchmark: str) -> bool:
             except Exception:  # the remaining cases can still succeed
                 traceback.print_exc()
         log(f"{benchmark}, {case}: {run.figures[case] or 'FAILED'}")
-        results.save(benchmark, run)
+        if benchmark == FAILOVER:
+            results.save(benchmark, run)
+    print(report.render_sizing(run, benchmark))
     return all(len(rounds) == run.rounds for rounds in run.figures.values())

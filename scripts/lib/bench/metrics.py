@@ -14,7 +14,6 @@ TITLES = {
     "joblib": "joblib",
     "etcd": "etcd",
     "xargs": "xargs",
-    "cp": "cp and sync",
     "hyperqueue": "HyperQueue",
     "celery": "Celery",
     "dbos": "DBOS",
@@ -56,7 +55,9 @@ METRICS = {
     "frozen_failover_ms": Metric("Failover, unresponsive leader", "ms", ("etcd",)),
     "call_ms": Metric("One call at a time", "ms", _CALLS),
     "submit": Metric("Calls in a `submit` loop", RATE, _CALLS),
-    "map": Metric("Calls in a `map`", RATE, (*_CALLS, "joblib")),
+    # Ray has no executor, so its map is compared with the other pools.
+    "map": Metric("Calls in a `map`", RATE, ("dask", "pool", "celery", "dbos", "joblib")),
+    "pool_map_ms": Metric("`Pool.map` of a million numbers", "ms", ("ray", "pool")),
     "batches": Metric("Calls in manual batches", RATE, (*_CALLS, "joblib")),
     "programs": Metric("Programs", RATE, ("hyperqueue", "xargs")),
     "commit_ms": Metric("One commit at a time", "ms", ("etcd",)),
@@ -70,7 +71,6 @@ METRICS = {
     "shared_ms": Metric("200 calls that share 20 MB", "ms", _CLUSTERS),
     "argument_ms": Metric("100 MB argument", "ms", (*_CLUSTERS, "pool")),
     "result_ms": Metric("100 MB result", "ms", (*_CLUSTERS, "pool")),
-    "in_ms": Metric("250 MB input file", "ms", ("cp",)),
 }
 """All metrics, in measurement order."""
 

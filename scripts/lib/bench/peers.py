@@ -69,7 +69,6 @@ PEERS = {
     "joblib": _SHARED,
     "hyperqueue": Requirements(("hyperqueue",)),
     "xargs": Requirements(),
-    "cp": Requirements(),
 }
 
 
@@ -185,7 +184,19 @@ def measure(
     timeout_s: float = TIMEOUT_S,
     task_steps: int = 0,
 ) -> Figures:
-    """Run one round and kill any leftover processes. Log failures, and return the figures that were measured."""
+    """Run one round of the comparison. See `run_round`."""
+    arguments = (runner.system, str(scale), str(task_steps), *metrics)
+    return run_round(runner, "scripts.lib.bench.rounds", arguments, metrics, timeout_s)
+
+
+def run_round(
+    runner: Runner, module: str, arguments: Sequence[str], keys: Sequence[str], timeout_s: float = TIMEOUT_S
+) -> Figures:
+    """Run a module in an empty home directory, and kill any leftover processes.
+
+    Returns:
+        The figures that it saved. If any of `keys` is missing, its output is logged.
+    """
     start_s = time.monotonic()
     with (
         tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as home,
@@ -201,12 +212,12 @@ def measure(
             "XDG_CONFIG_HOME": home,
             MARKER_VARIABLE: marker,
         }
-        program = (*runner.wrapper, str(runner.python), "-m", "scripts.lib.bench.rounds")
+        program = (*runner.wrapper, str(runner.python), "-m", module)
         output_path, figures_path = Path(home, "output"), Path(home, FIGURES_FILE)
         with output_path.open("wb") as output:
             try:
                 subprocess.run(
-                    (*program, runner.system, str(scale), str(task_steps), *metrics),
+                    (*program, *arguments),
                     cwd=home,
                     env=environment,
                     stdout=output,
@@ -217,7 +228,7 @@ def measure(
             except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
                 log(str(error))
         figures: Figures = json.loads(figures_path.read_bytes()) if figures_path.exists() else {}
-        if missing := [key for key in metrics if key not in figures]:
+        if missing := [key for key in keys if key not in figures]:
             log(f"{output_path.read_text(errors='replace')[-5000:]}\nFAILED: {', '.join(missing)}")
     log(f"{runner.system}: {time.monotonic() - start_s:.0f} s  {figures}")
     return figures

@@ -8,6 +8,7 @@ from pathlib import Path
 
 # Positions in the result of `_read_stat`; see proc_pid_stat(5).
 _CPU_TICKS = slice(11, 13)  # utime and stime
+_TOTAL_TICKS = slice(11, 15)  # also those of the children that it has reaped
 _RESIDENT_PAGES = 21
 
 
@@ -21,15 +22,19 @@ def list_pids() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]
 
 
-def cpu_ms(pids: Iterable[int]) -> float:
-    """Return the total CPU time of these processes, ignoring any that have exited."""
+def cpu_ms(pids: Iterable[int], *, with_reaped: bool = False) -> float:
+    """Return the total CPU time of these processes, ignoring any that have exited.
+
+    Args:
+        with_reaped: include their descendants that have exited.
+    """
     ticks = 0
     for pid in pids:
         try:
             fields = _read_stat(pid)
         except OSError:
             continue
-        ticks += sum(map(int, fields[_CPU_TICKS]))
+        ticks += sum(map(int, fields[_TOTAL_TICKS if with_reaped else _CPU_TICKS]))
     return 1000 * ticks / os.sysconf("SC_CLK_TCK")
 
 

@@ -1,4 +1,4 @@
-"""Generates the chart and the marked sections of docs/performance.md and README.md from the results file."""
+"""Generates the marked sections of docs/performance.md and README.md from the results file."""
 
 from __future__ import annotations
 
@@ -7,56 +7,53 @@ import math
 import re
 import sys
 import textwrap
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
 from statistics import median
-from xml.sax.saxutils import escape
 
 from scripts.lib.bench import results
+from scripts.lib.bench.feature_round import ALTERNATIVE
+from scripts.lib.bench.feature_rows import ROWS
 from scripts.lib.bench.metrics import (
     JOB,
     JOB_METRICS,
     KILLED_JOB,
     METRICS,
     OURS,
-    RATE,
     TITLES,
-    filter_supported,
 )
-from scripts.lib.bench.results import COMPARISON, ROOT, Figures, Run
+from scripts.lib.bench.results import COMPARISON, FAILOVER, FEATURES, ROOT, Figures, Run
 from scripts.lib.bench.verdicts import Outcome, Verdict, judge, read_values
 
 PAGES = ("docs/performance.md", "README.md")
-CHART = "docs/images/performance.svg"
 MISSING = "(not measured)"
 UNFINISHED = "did not finish"
 TRIAL_WARNING = "**These figures come from a trial run, and are not meaningful.** "
 _SECTION = re.compile(r"(<!-- scripts/bench report: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
-RESULT_TABLES = {
-    "One-second tasks": JOB_METRICS,
-    "Short calls": ("first_map_ms", "call_ms", "submit", "map", "batches"),
-    "Programs and files": ("programs", "in_ms"),
-    "Libraries": ("trees_ms", "logistic_ms", "dask_sum_ms", "dask_transpose_ms"),
-    "Large values": ("values_ms", "shared_ms", "argument_ms", "result_ms"),
-    "Replication": ("commit_ms", "commits_256", "failover_ms", "frozen_failover_ms"),
-    "Idle cost": ("idle_cpu", "idle_mib"),
-}
+VERDICT_ORDER = (
+    *JOB_METRICS,
+    *("first_map_ms", "call_ms", "submit", "map", "pool_map_ms", "batches", "programs"),
+    *("trees_ms", "logistic_ms", "dask_sum_ms", "dask_transpose_ms"),
+    *("values_ms", "shared_ms", "argument_ms", "result_ms"),
+    *("commit_ms", "commits_256", "failover_ms", "frozen_failover_ms", "idle_cpu", "idle_mib"),
+)
 
-# What the summaries compare. The selection is fixed, so it does not depend on who wins.
+# What the summary compares. The selection is fixed, so it does not depend on who wins.
 HEADLINE_PEERS = ("dask", "ray")
 HEADLINES = {
     JOB: "1 s tasks",
     "submit": "`submit` loops",
     "map": "`map`",
+    "pool_map_ms": "`Pool.map`",
     "call_ms": "latency",
     "argument_ms": "100 MB arguments",
 }
 
 # Each sizing table's first heading, and the heading and cell template of its other columns.
 SIZING_TABLES = {
-    "failover": (
+    FAILOVER: (
         "Busy workers",
         {"Attempts killed": "{killed:,} of {running:,}", "All busy again after": "{recovery_s:.0f} s"},
     ),
@@ -110,27 +107,18 @@ def render_stale(root: Path = ROOT) -> dict[str, str]:
     runs = results.load(root)
     comparison = runs[COMPARISON]
     sections = {
-        "origin": _wrap(_describe_origin(comparison)),
-        "conclusions": render_conclusions(runs),
+        "origin": render_origin(runs),
         "verdicts": render_verdicts(comparison),
-        "results": render_results(comparison),
-        "survivors": f"**{describe_survivors(runs['failover'])}**",
+        FEATURES: render_features(runs[FEATURES]),
+        FAILOVER: render_sizing(runs[FAILOVER], FAILOVER),
         "summary": render_summary(runs),
-        **{name: render_sizing(runs[name], *layout) for name, layout in SIZING_TABLES.items()},
     }
-    old = {name: (root / name).read_text(encoding="utf-8") for name in (*PAGES, CHART)}
+    old = {name: (root / name).read_text(encoding="utf-8") for name in PAGES}
     new = {
         name: _SECTION.sub(lambda match: f"{match[1]}{sections[match[2]]}\n{match[3]}", old[name])
         for name in PAGES
     }
-    new[CHART] = _render_chart(comparison)
     return {name: text for name, text in new.items() if text != old[name]}
-
-
-def _rank(run: Run, key: str) -> dict[str, float]:
-    """Return each system's median, best first."""
-    medians = {name: median(values) for name in TITLES if (values := read_values(run, name, key))}
-    return dict(sorted(medians.items(), key=lambda item: METRICS[key].cost(item[1])))
 
 
 def _format_number(value: float) -> str:
@@ -138,7 +126,7 @@ def _format_number(value: float) -> str:
     return f"{float(f'{value:.2g}'):,.10g}"
 
 
-def _format_figure(run: Run, system: str, key: str, with_range: bool = False) -> str:
+def _format_figure(run: Run, system: str, key: str) -> str:
     values, unit = read_values(run, system, key), METRICS[key].unit
     if not values:
         return MISSING
@@ -146,9 +134,7 @@ def _format_figure(run: Run, system: str, key: str, with_range: bool = False) ->
         return UNFINISHED if count == len(values) else f"{UNFINISHED} in {count} of {len(values)} rounds"
     if unit == "ms" and median(values) >= 1000:
         values, unit = [value / 1000 for value in values], "s"
-    text = _format_number(median(values)) + (f" {unit}" if unit.isalpha() else unit)
-    low, high = _format_number(min(values)), _format_number(max(values))
-    return f"{text}<br>({low} to {high})" if with_range and low != high else text
+    return _format_number(median(values)) + (f" {unit}" if unit.isalpha() else unit)
 
 
 def _format_factor(verdict: Verdict) -> str:
@@ -175,11 +161,26 @@ def _render_table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "".join(f"| {' | '.join(row)} |\n" for row in (headers, ["---"] * len(headers), *rows))
 
 
-def _describe_origin(run: Run, statistic: str = "Medians") -> str:
-    warning = TRIAL_WARNING if run.is_trial else ""
-    rounds = "One run" if run.rounds == 1 else f"{statistic} of {run.rounds} interleaved rounds"
+def render_origin(runs: Mapping[str, Run]) -> str:
+    """State which code ran on which machine. Runs of one command share a sentence."""
+    benchmarks: dict[str, list[str]] = {}
+    for name, run in runs.items():
+        benchmarks.setdefault(_describe_origin(run), []).append(name)
+    sentences = [
+        f"{_join(names).capitalize()}: {origin}" if len(benchmarks) > 1 else f"Measured in {origin}"
+        for origin, names in benchmarks.items()
+    ]
+    versions = [
+        version for name in TITLES if name != OURS for version in runs[COMPARISON].values(name, "version")
+    ]
+    return _wrap(" ".join([*sentences, f"Compared with {', '.join(dict.fromkeys(versions))}."]))
+
+
+def _describe_origin(run: Run) -> str:
+    warning = f" {TRIAL_WARNING}".rstrip() if run.is_trial else ""
+    rounds = "one round" if run.rounds == 1 else f"{run.rounds} interleaved rounds"
     disk = "" if run.fsync_ms is None else f", {_format_number(run.fsync_ms)} ms per fsync"
-    return f"{warning}{rounds} of version {run.version} (`{run.commit}`) on {run.date}: {run.machine}{disk}."
+    return f"{rounds} of version {run.version} (`{run.commit}`) on {run.date}: {run.machine}{disk}.{warning}"
 
 
 def render_verdicts(run: Run) -> str:
@@ -190,30 +191,15 @@ def render_verdicts(run: Run) -> str:
             _format_figure(run, OURS, key),
             *(_list_peers(verdicts, outcome) for outcome in Outcome),
         ]
-        for keys in RESULT_TABLES.values()
-        for key in keys
+        for key in VERDICT_ORDER
         if (verdicts := judge(run, key, METRICS[key].peers))
     ]
     return _render_table(["Benchmark", OURS, "Beats", "Ties with", "Loses to"], rows)
 
 
-def render_results(run: Run) -> str:
-    """Render a table for each group of metrics, with a column for each system that takes part."""
-    tables = []
-    for heading, keys in RESULT_TABLES.items():
-        systems = [name for name in TITLES if filter_supported(name, keys)]
-        rows = [[METRICS[key].title, *(_render_cell(run, name, key) for name in systems)] for key in keys]
-        tables.append(_render_table([heading, *(TITLES[name] for name in systems)], rows))
-    versions = dict.fromkeys(version for name in TITLES for version in run.values(name, "version"))
-    return "\n".join([*tables, _wrap(f"Versions: {', '.join(versions)}.")])
-
-
-def _render_cell(run: Run, system: str, key: str) -> str:
-    return _format_figure(run, system, key, with_range=True) if filter_supported(system, [key]) else "n/a"
-
-
-def render_sizing(run: Run, heading: str, columns: Mapping[str, str]) -> str:
+def render_sizing(run: Run, benchmark: str) -> str:
     """Render each case's worst round."""
+    heading, columns = SIZING_TABLES[benchmark]
     rows = []
     for case, rounds in run.figures.items():
         if len(rounds) == run.rounds:
@@ -221,7 +207,41 @@ def render_sizing(run: Run, heading: str, columns: Mapping[str, str]) -> str:
         else:
             cells = [f"{run.rounds - len(rounds)} of {run.rounds} runs failed"] * len(columns)
         rows.append([case, *cells])
-    return _render_table([heading, *columns], rows) + "\n" + _wrap(_describe_origin(run, "The worst"))
+    return _render_table([heading, *columns], rows)
+
+
+def render_features(run: Run) -> str:
+    """Render each feature's CPU time, and its ratio to the alternative's. Another checkout adds a column."""
+    others = [side for side in run.figures if side not in (OURS, ALTERNATIVE)]
+    rows = []
+    for name, row in ROWS.items():
+        if rounds := run.values(OURS, name):
+            alternative_ms = _find_median(run, ALTERNATIVE, name, "cpu_ms")
+            rows.append(
+                [
+                    row.title.format(rounds[0]["size"]),
+                    _format_seconds(_find_median(run, OURS, name, "wall_ms")),
+                    *(
+                        _format_seconds(_find_median(run, side, name, "cpu_ms"), alternative_ms)
+                        for side in (OURS, *others)
+                    ),
+                    f"{row.alternative}: {_format_seconds(alternative_ms)}" if row.alternative else "",
+                ]
+            )
+    headers = ["Feature", "Elapsed", "CPU time", *(f"CPU time of {side}" for side in others), "Alternative"]
+    return _render_table(headers, rows)
+
+
+def _find_median(run: Run, side: str, name: str, key: str) -> float | None:
+    values = [figures[key] for figures in run.values(side, name)]
+    return median(values) if values else None
+
+
+def _format_seconds(time_ms: float | None, reference_ms: float | None = None) -> str:
+    if time_ms is None:
+        return MISSING
+    ratio = f" ({_format_number(time_ms / reference_ms)}x)" if reference_ms else ""
+    return f"{_format_number(time_ms / 1000)} s{ratio}"
 
 
 def _find_worst(rounds: Sequence[Figures]) -> Figures:
@@ -229,18 +249,7 @@ def _find_worst(rounds: Sequence[Figures]) -> Figures:
     return max(rounds, key=lambda figures: (figures.get("killed"), figures.get("recovery_s")))
 
 
-# --- summaries -------------------------------------------------------------------------------------------------------
-
-
-def render_conclusions(runs: Mapping[str, Run]) -> str:
-    """Summarize the results in three sentences."""
-    run = runs[COMPARISON]
-    sentences = (
-        _describe_jobs(run),
-        f"In speed, {OURS} {_describe_headlines(run)}.",
-        describe_survivors(runs["failover"]),
-    )
-    return _wrap((TRIAL_WARNING if run.is_trial else "") + " ".join(sentences))
+# --- the summary -----------------------------------------------------------------------------------------------------
 
 
 def render_summary(runs: Mapping[str, Run]) -> str:
@@ -254,31 +263,13 @@ def render_summary(runs: Mapping[str, Run]) -> str:
         normal, killed = (_format_figure(run, OURS, key) for key in JOB_METRICS)
         verb = "took " if _has_finished(run, OURS, KILLED_JOB) else ""
         sentences.append(f"With the leader killed, a job of {normal} {verb}{killed}.")
-    sentences.append(describe_survivors(runs["failover"]))
+    sentences.append(describe_survivors(runs[FAILOVER]))
     return _wrap((TRIAL_WARNING if run.is_trial else "") + " ".join(sentences))
 
 
 def _has_finished(run: Run, system: str, key: str) -> bool:
     values = read_values(run, system, key)
     return bool(values) and math.inf not in values
-
-
-def _describe_jobs(run: Run) -> str:
-    if not (run.values(OURS, JOB) and run.values(OURS, KILLED_JOB)):
-        return "The job of one-second tasks was not measured in this run."
-    systems_by_result: dict[str, list[str]] = {}
-    for name in (OURS, *METRICS[KILLED_JOB].peers):
-        if run.values(name, KILLED_JOB):
-            verb = "took " if _has_finished(run, name, KILLED_JOB) else ""
-            result = verb + _format_figure(run, name, KILLED_JOB)
-            systems_by_result.setdefault(result, []).append(TITLES[name])
-    finished_first = sorted(systems_by_result, key=lambda result: UNFINISHED in result)
-    killed = ", and ".join(f"{result} on {_join(systems_by_result[result])}" for result in finished_first)
-    return (
-        f"A job of {METRICS[JOB].title} took {_format_figure(run, OURS, JOB)} on {OURS} (process pool: "
-        f"{_format_figure(run, 'pool', JOB)}); with the scheduler [killed and not restarted](#one-second-tasks), "
-        f"it {killed}."
-    )
 
 
 def _describe_headlines(run: Run) -> str:
@@ -295,7 +286,7 @@ def _describe_headlines(run: Run) -> str:
 
 
 def _list_headlines(run: Run, peer: str, outcome: Outcome) -> list[str]:
-    verdicts = {label: judge(run, key, [peer]).get(peer) for key, label in HEADLINES.items()}
+    verdicts = {label: judge(run, key, METRICS[key].peers).get(peer) for key, label in HEADLINES.items()}
     return [
         label + _format_factor(verdict)
         for label, verdict in verdicts.items()
@@ -312,49 +303,3 @@ def describe_survivors(run: Run) -> str:
         return f"{opening}, {sizes[0]} busy simulated workers did not survive a failover without losing attempts."
     limit = f"; {sizes[len(survived)]} did not" if survived != sizes else ""
     return f"{opening}, {survived[-1]} busy simulated workers survived a failover without losing an attempt{limit}."
-
-
-# --- chart -----------------------------------------------------------------------------------------------------------
-
-PANELS = (
-    ("map", "submit"),
-    ("call_ms", "first_map_ms"),
-    ("argument_ms", "logistic_ms"),
-    ("programs", "idle_mib"),
-    ("failover_ms", "frozen_failover_ms"),
-)
-PANEL_WIDTH = 420
-LABEL_WIDTH = 115
-BAR_WIDTH = 210
-ROW_HEIGHT = 22
-
-
-def _render_chart(run: Run) -> str:
-    parts: list[str] = []
-    top = 0
-    for keys in PANELS:
-        for column, key in enumerate(keys):
-            parts += [
-                f'<g transform="translate({column * PANEL_WIDTH} {top})">',
-                *_render_panel(run, key),
-                "</g>",
-            ]
-        top += ROW_HEIGHT * (2 + max(len(_rank(run, key)) for key in keys))
-    size = f'viewBox="0 0 {2 * PANEL_WIDTH} {top}"'
-    header = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13">'
-    return "\n".join([header, '<rect width="100%" height="100%" fill="white"/>', *parts, "</svg>\n"])
-
-
-def _render_panel(run: Run, key: str) -> Iterator[str]:
-    """Yield one metric's bars, on a linear scale from zero."""
-    title = escape(METRICS[key].title.replace("`", ""))
-    direction = "higher" if METRICS[key].unit == RATE else "lower"
-    yield f'<text x="10" y="22"><tspan font-weight="bold">{title}</tspan> ({direction} is better)</text>'
-    medians = _rank(run, key)
-    for row, (system, value) in enumerate(medians.items()):
-        top = 32 + row * ROW_HEIGHT
-        length = max(1, round(BAR_WIDTH * value / max(medians.values())))
-        colour = "#2a7de1" if system == OURS else "#b4bcc8"
-        yield f'<text x="{LABEL_WIDTH - 8}" y="{top + 13}" text-anchor="end">{TITLES[system]}</text>'
-        yield f'<rect x="{LABEL_WIDTH}" y="{top}" width="{length}" height="17" fill="{colour}"/>'
-        yield f'<text x="{LABEL_WIDTH + length + 6}" y="{top + 13}">{_format_figure(run, system, key)}</text>'

@@ -10,6 +10,8 @@ from typing import Any
 ROOT = Path(__file__).parents[3]
 PATH = "docs/performance.json"
 COMPARISON = "comparison"
+FEATURES = "features"
+FAILOVER = "failover"
 MAX_BUSY_PERCENT = 20
 
 Figures = dict[str, Any]

@@ -30,7 +30,7 @@ BATCH_SIZES = (1_000, 10_000)
 KILLS = 3
 DURATION_S = 1.0
 """Minimum duration of each measurement that has no fixed size."""
-IDLE_S = 4.0
+IDLE_S = 3.0
 FIGURES_FILE = "figures.json"
 MAX_BURST_GROWTH = 30
 """Maximum size ratio between consecutive bursts."""
@@ -139,7 +139,8 @@ def _has_ipv4_routes() -> bool:
     return len(Path("/proc/net/route").read_text().splitlines()) > 1  # the first line is a header
 
 
-def _save(figures: dict[str, object]) -> None:
+def save_figures(figures: dict[str, object]) -> None:
+    """Replace `FIGURES_FILE`."""
     temporary = Path(f"{FIGURES_FILE}.new")
     temporary.write_text(json.dumps(figures))
     temporary.replace(FIGURES_FILE)
@@ -163,7 +164,7 @@ async def main(name: str, scale: str, task_steps: str, *metrics: str) -> None:
                 figures[metric] = str(error)
             except Exception:  # the remaining metrics can still succeed
                 traceback.print_exc()
-            _save(figures)
+            save_figures(figures)
         if KILLED_JOB in metrics:
             # Without its scheduler, a client can hang while it stops. `peers.measure` kills what remains.
             os._exit(0)

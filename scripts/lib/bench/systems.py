@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -16,7 +17,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import cache, cached_property
 from importlib.metadata import version
 from pathlib import Path
@@ -146,12 +147,12 @@ class ExecutorSystem(FunctionSystem):
         return list(self.executor.map(function, values))
 
 
-class TransferSystem(System):
-    """A system that transfers files and stores them durably."""
+class PoolSystem(System):
+    """A system that implements ``multiprocessing.Pool``."""
 
     @abstractmethod
-    def send_file(self, path: Path) -> int:
-        """Stage a program's input file and return the number of bytes received."""
+    def open_pool(self) -> AbstractContextManager[Any]:
+        """Return a pool with `WORKERS` processes."""
 
 
 class ProgramSystem(System):
@@ -181,7 +182,7 @@ class StoreSystem(System):
 # --- the systems -----------------------------------------------------------------------------------------------------
 
 
-class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem, ServerSystem):
+class RaftScheduler(ExecutorSystem, PoolSystem, ProgramSystem, StoreSystem, ServerSystem):
     """This project. Uses only the public CLI and SDK, so it also works with old releases."""
 
     first_map_code = (
@@ -211,6 +212,9 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem, 
     def version(self) -> str:
         return f"raft-scheduler {self._sdk.__version__}"
 
+    def open_pool(self) -> AbstractContextManager[Any]:
+        return self._sdk.Pool(WORKERS)
+
     def find_scheduler(self) -> int:
         nodes = json.loads(run_raftctl("node", "list", "-o", "json"))
         # The node list also marks the leader, but 0.5.0 uses another key for that.
@@ -222,9 +226,6 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem, 
         job = await self._client.wait_job((await self._client.submit(array)).job_id)
         if job.succeeded != count:
             raise RuntimeError(f"only {job.succeeded} of {count} programs succeeded")
-
-    def send_file(self, path: Path) -> int:
-        return int(run_raftctl("run", "--in", str(path), "wc", "-c", path.name).split()[0])
 
     async def store(self) -> None:
         # The one-hour delay keeps the task from running.
@@ -340,7 +341,7 @@ async def _put_until_acknowledged(client: EtcdClient) -> None:
             await asyncio.sleep(0.01)
 
 
-class Ray(FunctionSystem, ServerSystem):
+class Ray(FunctionSystem, PoolSystem, ServerSystem):
     """Single-machine Ray. Ray tasks have no ``map``, so that comes from its ``multiprocessing.Pool`` replacement."""
 
     async def start(self) -> None:
@@ -374,6 +375,9 @@ class Ray(FunctionSystem, ServerSystem):
 
     def version(self) -> str:
         return f"Ray {version('ray')}"
+
+    def open_pool(self) -> AbstractContextManager[Any]:
+        return nullcontext(self._pool)
 
     def find_scheduler(self) -> int:
         (gcs,) = self._ray._private.worker.global_worker.node.all_processes["gcs_server"]
@@ -589,8 +593,8 @@ class Dbos(CallSystem, ServerSystem):
         return [handle.get_result(polling_interval_sec=self._result_interval_s) for handle in handles]
 
 
-class Pool(ExecutorSystem):
-    """The standard library's ``ProcessPoolExecutor``: no network and no persistence."""
+class Pool(ExecutorSystem, PoolSystem):
+    """The standard library's ``ProcessPoolExecutor`` and ``Pool``: no network and no persistence."""
 
     first_map_code = (
         f"from concurrent import futures; executor = futures.ProcessPoolExecutor({WORKERS}); "
@@ -605,6 +609,9 @@ class Pool(ExecutorSystem):
 
     def version(self) -> str:
         return f"Python {sys.version.split()[0]}"
+
+    def open_pool(self) -> AbstractContextManager[Any]:
+        return multiprocessing.Pool(WORKERS)
 
 
 class Joblib(MapSystem):
@@ -711,25 +718,6 @@ class Xargs(ProgramSystem):
         await process.communicate(numbers.encode())
 
 
-class Copy(TransferSystem):
-    """``cp`` and ``sync``: one copy on one disk, without a checksum."""
-
-    async def start(self) -> None:
-        pass
-
-    async def stop(self) -> None:
-        pass
-
-    def version(self) -> str:
-        return _capture_stdout("cp", "--version").splitlines()[0]
-
-    def send_file(self, path: Path) -> int:
-        copy = Path(f"copy-{next(_counter)}")
-        subprocess.run(("cp", "--reflink=never", path, copy), check=True)
-        subprocess.run(("sync", copy), check=True)
-        return copy.stat().st_size
-
-
 SYSTEMS: dict[str, type[System]] = {
     "raft-scheduler": RaftScheduler,
     "etcd": Etcd,
@@ -741,7 +729,6 @@ SYSTEMS: dict[str, type[System]] = {
     "joblib": Joblib,
     "hyperqueue": HyperQueue,
     "xargs": Xargs,
-    "cp": Copy,
 }
 
 

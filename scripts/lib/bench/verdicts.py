@@ -13,6 +13,8 @@ from scripts.lib.bench.results import Run
 
 MIN_FACTOR = 1.05
 """Smaller differences are ties, since the ranges of a few rounds can be narrow by chance."""
+SINGLE_ROUND_FACTOR = 1.2
+"""Replaces it if there is no range to tell the noise."""
 
 
 class Outcome(Enum):
@@ -49,7 +51,8 @@ def judge(run: Run, key: str, peers: Iterable[str]) -> dict[str, Verdict]:
 def _compare(ours: Sequence[float], theirs: Sequence[float]) -> Verdict:
     ranges_overlap = min(ours) <= max(theirs) and min(theirs) <= max(ours)
     better, worse = sorted((median(ours), median(theirs)))
-    if ranges_overlap or worse < MIN_FACTOR * better:
+    min_factor = MIN_FACTOR if min(len(ours), len(theirs)) > 1 else SINGLE_ROUND_FACTOR
+    if ranges_overlap or worse < min_factor * better:
         return Verdict(Outcome.TIE)
     outcome = Outcome.WIN if median(ours) == better else Outcome.LOSS
     return Verdict(outcome, worse / better if better > 0 and math.isfinite(worse) else None)

@@ -6,7 +6,6 @@ Generating the data is not timed. Libraries are imported lazily, because not eve
 from __future__ import annotations
 
 import math
-import os
 import subprocess
 import sys
 import time
@@ -15,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from scripts.lib.bench.functions import MB, get_length, invert, new_array, warm_up_worker
-from scripts.lib.bench.systems import START_TIMEOUT_S, WORKERS, FunctionSystem, MapSystem, TransferSystem
+from scripts.lib.bench.functions import MB, get_length, invert, new_array, square, warm_up_worker
+from scripts.lib.bench.systems import START_TIMEOUT_S, WORKERS, FunctionSystem, MapSystem, PoolSystem
 
 _FIRST_MAP_PROGRAM = """
 def square(number):
@@ -54,6 +53,13 @@ def _run_first_map(system: MapSystem, scale: float) -> float:
     with subprocess.Popen((sys.executable, program), cwd=program.parent, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         return _time_ms(process.stdout.readline, b"328350\n")
+
+
+def _map_in_pool(system: PoolSystem, scale: float) -> float:
+    numbers = range(math.ceil(1_000_000 * scale))
+    with system.open_pool() as pool:
+        warm_up(pool.map)
+        return _time_ms(lambda: pool.map(square, numbers), list(map(square, numbers)))
 
 
 def _search_trees(system: MapSystem, scale: float) -> float:
@@ -132,17 +138,9 @@ def _return_array(system: FunctionSystem, scale: float) -> float:
     return _time_ms(lambda: len(system.call_each(new_array, [size_bytes])[0]), size_bytes)
 
 
-def _send_file(system: TransferSystem, scale: float) -> float:
-    path = Path("large")
-    size_mb = math.ceil(250 * scale)
-    with path.open("wb", buffering=0) as file:
-        file.writelines([os.urandom(MB)] * size_mb)
-        os.fsync(file.fileno())
-    return _time_ms(lambda: system.send_file(path), size_mb * MB)
-
-
 WORKLOADS: dict[str, Callable[[Any, float], float]] = {
     "first_map_ms": _run_first_map,
+    "pool_map_ms": _map_in_pool,
     "trees_ms": _search_trees,
     "logistic_ms": _search_logistic,
     "dask_sum_ms": _sum_dask_array,
@@ -151,5 +149,4 @@ WORKLOADS: dict[str, Callable[[Any, float], float]] = {
     "shared_ms": partial(_share_array, size_mb=20, count=200),
     "argument_ms": partial(_share_array, size_mb=100, count=1),
     "result_ms": _return_array,
-    "in_ms": _send_file,
 }
