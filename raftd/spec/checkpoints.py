@@ -21,6 +21,9 @@ RESTORED_MARKER = "restored"
 BASELINE_FILE = "baseline"
 """Holds a program's ``scan_baseline`` in that directory, as MessagePack with bytes for paths, unless it is empty."""
 
+SEEK_REQUEST_FILE = "seek"
+"""Exists in that directory while a restore waits for the slot to move a file offset. See ``raftd.files.offsets``."""
+
 
 class ResumePoint(Struct, frozen=True):
     """The checkpoint that earlier attempts have left. See ``raftd.scheduler.state.model.Checkpoint``."""
@@ -44,6 +47,7 @@ class CheckpointContext(Struct, frozen=True, omit_defaults=True):
         outputs: the patterns of declared outputs. Without any, the outputs are the undeclared files.
         node_address: the node that has its stdout; empty if a checkpoint does not include that.
         stdout_path: the regular file that receives stdout; empty if the node does.
+        slot_pid: the process that serves ``SEEK_REQUEST_FILE``, or 0.
     """
 
     scratch_dir: bytes
@@ -54,3 +58,4 @@ class CheckpointContext(Struct, frozen=True, omit_defaults=True):
     outputs: tuple[str, ...] = ()
     node_address: str = ""
     stdout_path: bytes = b""
+    slot_pid: int = 0

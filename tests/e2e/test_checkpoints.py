@@ -77,6 +77,36 @@ def test_output_file_that_no_save_names_keeps_its_rows(cluster: ProcessCluster, 
     assert (tmp_path / "rows.csv").read_text() == ALL_ROWS.removeprefix("start\n")
 
 
+@pytest.mark.requires(files=["/proc/self/fdinfo"])
+@pytest.mark.parametrize("may_trace", [True, False], ids=["directly", "through-the-slot"])
+def test_output_that_tee_writes_keeps_its_rows(
+    cluster: ProcessCluster, tmp_path: Path, may_trace: bool
+) -> None:
+    program = f"""
+        import os
+        from raftctl import checkpoint
+        from raftd.files import offsets
+
+        def log(line):
+            print(line)
+            while not os.path.exists("log") or line + "\\n" not in open("log").read():
+                os.sched_yield()
+
+        if not {may_trace}:
+            offsets._SYS_PIDFD_GETFD = -1  # as under Yama, only the slot succeeds
+        log("start")
+        for row in range(checkpoint.restore(1), 5):
+            log("row %d" % row)
+            if (row, os.environ["RAFTD_ATTEMPT"]) == (3, "1"):
+                raise SystemExit(9)
+            checkpoint.save(row + 1)
+    """
+    (cluster.home / "loop.py").write_text(textwrap.dedent(program))
+    line = f"{sys.executable} loop.py | tee log >/dev/null; grep -q 'row 4' log"
+    cluster.run("run", *RETRIES, "--out", "log", "--into", str(tmp_path), line)
+    assert (tmp_path / "log").read_text() == ALL_ROWS
+
+
 def test_object_checkpoint_in_a_shared_directory_has_stdout_but_no_files(cluster: ProcessCluster) -> None:
     program = """
         import os

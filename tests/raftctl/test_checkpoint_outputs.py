@@ -4,17 +4,20 @@ import io
 import mmap
 import os
 import pickle
+import select
 import shutil
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from raftctl import checkpoint
-from raftctl.client.checkpoints import manifest, saving
+from raftctl.client.checkpoints import manifest, open_files, saving
 from raftctl.client.checkpoints.manifest import Entry, Kind
 from raftctl.client.checkpoints.restoring import Restorer
 from raftd import errors
+from raftd.files import offsets
 from raftd.output import store
 from raftd.scheduler.state import commands
 from raftd.spec.editions import Edition
@@ -123,7 +126,7 @@ def test_outputs_are_never_restored_into_a_shared_directory(attempts: Attempts) 
     assert not read_tree()
 
 
-@pytest.mark.parametrize("mode", ["a", "w"])
+@pytest.mark.parametrize("mode", ["a", "w", "w+"])
 def test_file_that_is_open_across_saves_and_restores_keeps_every_row(attempts: Attempts, mode: str) -> None:
     for row in "123":
         with open("rows.csv", mode) as file:
@@ -133,6 +136,46 @@ def test_file_that_is_open_across_saves_and_restores_keeps_every_row(attempts: A
             checkpoint.save(row)
         assert Path("rows.csv").read_text() == "header," + "123"[: int(row)]
         attempts.restart()
+
+
+@pytest.mark.requires(files=["/proc/self/fdinfo"])
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_writer_that_cannot_be_moved_is_rejected_before_any_change(
+    attempts: Attempts, monkeypatch: pytest.MonkeyPatch, is_resumed: bool
+) -> None:
+    if is_resumed:
+        checkpoint.restore()
+        write({"log": b"saved"})
+        checkpoint.save(1)
+        attempts.restart()
+    monkeypatch.setattr(offsets, "_SYS_PIDFD_GETFD", -1)  # a kernel without it
+    with open("log", "wb") as log:
+        writer = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=log)
+    with writer, pytest.raises(errors.Rejected, match="log without appending"):
+        checkpoint.restore()
+    assert read_tree() == {"log": b""}
+
+
+def test_appending_or_shared_writer_need_not_be_moved(
+    attempts: Attempts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(offsets, "_SYS_PIDFD_GETFD", -1)
+    with open("shared", "wb") as shared:
+        with open("appended", "ab") as appended:
+            writer = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=appended, stderr=shared)
+        with writer:
+            assert checkpoint.restore("fresh") == "fresh"
+
+
+@pytest.mark.requires(files=["/proc/self/fdinfo"])
+def test_flush_waits_for_a_pipes_reader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(open_files, "_DRAIN_TIMEOUT_S", 60)
+    reader, writer = os.pipe()
+    with open(reader, "rb") as source, open(writer, "wb", buffering=0) as sink:
+        sink.write(b"row\n")
+        with subprocess.Popen(["head", "-n", "1"], stdin=source, stdout=subprocess.DEVNULL):
+            open_files.drain_pipe(writer)
+            assert not select.select([source], [], [], 0)[0]
 
 
 def test_restore_deletes_only_inside_named_directories(attempts: Attempts) -> None:

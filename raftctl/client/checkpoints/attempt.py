@@ -7,6 +7,7 @@ The attempt's processes coordinate through a directory that its node provides::
     counter     grows by one byte per save
     baseline    the state of the input files, from the node
     parts       the parts of the last save or restore, which the next save may reuse
+    seek*       a request to the slot, and its reply; see ``raftd.files.offsets``
 
 Each step is one atomic system call. A lock would deadlock a signal handler that interrupts a save.
 """
@@ -76,7 +77,7 @@ class AttemptCheckpoint:
         with closing(transfer.Session(self._context.node_address)) as session, self._open_spool() as main:
             contents = Contents(self._context, session, self._open_spool)
             if point is None:
-                contents.measure_stdout()  # so that the node keeps all of it
+                contents.start_fresh()
                 return []
             try:
                 session.download(point.blob, main)

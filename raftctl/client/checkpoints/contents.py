@@ -13,7 +13,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftctl.base.hints import prog
-from raftctl.client.checkpoints import archives, open_files, saving, transfer
+from raftctl.client.checkpoints import archives, open_files, saving, transfer, writers
 from raftctl.client.checkpoints.manifest import Entry, Kind, Manifest, Part, read_manifest, read_range
 from raftctl.client.checkpoints.restoring import FILE_KINDS, Restorer
 from raftd import errors
@@ -143,6 +143,16 @@ class Contents:
 
     # --- restoring --------------------------------------------------------------------------------------------------
 
+    def start_fresh(self) -> None:
+        """Stand in for the restore of a task without a checkpoint. Raise now if a later attempt could not restore."""
+        self.measure_stdout()  # so that the node keeps all of it
+        found = self._find_writers()
+        if any(writer.name for writer in found):
+            writers.check_writers(found, set(self._list_outputs()), self._context)
+
+    def _find_writers(self) -> list[writers.Writer]:
+        return writers.find_writers(self._root.resolve()) if self._root.is_absolute() else []
+
     def restore(self, main: BinaryIO, point: ResumePoint) -> None:
         """Rewind the task's files and stdout to the checkpoint that has this main blob."""
         replaced = archives.ReplacedInputs(point.replaced_inputs)
@@ -168,6 +178,9 @@ class Contents:
                 f"{prog()} run --cwd private PROGRAM; to start over: {prog()} retry --fresh ID",
             )
         open_files.flush_open_files()
+        open_writers = self._find_writers()
+        names = {entry.name for entry in entries if entry.kind is Kind.FILE}
+        writers.check_writers(open_writers, names, self._context)
         restorer = Restorer(self._root, entries, partial(self._may_overwrite, replaced), wait_for_space)
         pieces = sorted((int(entry.path), entry.size_bytes) for entry in entries if entry.kind is Kind.STDOUT)
         is_redirected = pieces and self._context.stdout_path
@@ -179,10 +192,11 @@ class Contents:
                         stdout.seek(int(entry.path))
                         stdout.writelines(read_range(blob, entry.offset, entry.size_bytes))
             restorer.finish(replaced.may_delete)
+            inodes = {inode for inode, *_ in restorer.states.values()}
+            writers.continue_at_ends(open_writers, inodes, self._context)
             for offset, size_bytes in () if is_redirected else pieces:
                 data = b"".join(read_range(stdout, offset, size_bytes))
                 self._session.restore_stdout(offset, data, is_last=offset == pieces[-1][0])
-        open_files.seek_to_ends({inode for inode, *_ in restorer.states.values()})
 
         def refresh(entry: Entry) -> Entry:
             return (

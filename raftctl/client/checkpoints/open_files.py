@@ -10,9 +10,14 @@ import io
 import os
 import stat
 import sys
-from collections.abc import Container, Iterator
+import termios
+import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+
+_DRAIN_TIMEOUT_S = 2.0
+_DRAIN_POLL_S = 0.005
 
 
 def flush_open_files() -> None:
@@ -21,8 +26,10 @@ def flush_open_files() -> None:
         if stream is not None and not getattr(stream, "closed", False):
             stream.flush()
     ctypes.CDLL(None).fflush(None)
+    for fd in (1, 2):
+        drain_pipe(fd)
     # Searching the heap takes 30 ms per million objects, so most saves skip it.
-    if descriptors := {fd for fd, _, _ in _iter_writable_files()}:
+    if descriptors := {fd for fd, _ in iter_writable_files()}:
         kinds = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
         for file in [item for item in gc.get_objects() if issubclass(type(item), kinds)]:
             with suppress(ValueError, AttributeError):  # it is closed, or has no descriptor
@@ -30,23 +37,22 @@ def flush_open_files() -> None:
                     file.flush()
 
 
-def seek_to_ends(inodes: Container[int]) -> None:
-    """Make this process's write-only descriptors for these files continue at their ends, as if they were appending.
+def drain_pipe(fd: int) -> None:
+    """Wait briefly until a pipe's reader, such as ``tee -a log``, has taken what this process has written."""
+    deadline_s = time.monotonic() + _DRAIN_TIMEOUT_S
+    with suppress(OSError):  # it is closed
+        if stat.S_ISFIFO(os.fstat(fd).st_mode):
+            while any(fcntl.ioctl(fd, termios.FIONREAD, bytes(4))) and time.monotonic() < deadline_s:
+                time.sleep(_DRAIN_POLL_S)
 
-    A shell shares the position of a descriptor that it passes on.
-    """
-    for fd, access, status in _iter_writable_files():
-        if access == os.O_WRONLY and status.st_ino in inodes:
-            os.lseek(fd, 0, os.SEEK_END)
 
-
-def _iter_writable_files() -> Iterator[tuple[int, int, os.stat_result]]:
-    """Yield the descriptor, access mode and status of each regular file that this process has open for writing."""
+def iter_writable_files() -> Iterator[tuple[int, os.stat_result]]:
+    """Yield the descriptor and status of each regular file that this process has open for writing."""
     for fd in map(int, os.listdir("/dev/fd")):
         with suppress(OSError):  # just closed
             access = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
             if access != os.O_RDONLY and stat.S_ISREG((status := os.fstat(fd)).st_mode) and status.st_nlink:
-                yield fd, access, status
+                yield fd, status
 
 
 def find_mapped_files(root: Path) -> set[bytes]:

@@ -156,6 +156,7 @@ class Launch:
         *,
         is_project_call: bool = False,
         stdout_path: bytes | None = None,
+        slot_pid: int = 0,
     ) -> None:
         """Add the variable that describes the attempt's checkpoint.
 
@@ -174,6 +175,7 @@ class Launch:
             if request.edition and stdout_path is not None
             else "",
             stdout_path or b"",
+            slot_pid,
         )
         self.env[CHECKPOINT_VARIABLE.encode()] = json.encode(context)
 

@@ -41,7 +41,7 @@ from raftd.slot.system.resource_limits import (
     status_reason,
 )
 from raftd.spec.attempt_stats import BUILDING, STAGING, STORING, AttemptStats, Usage
-from raftd.spec.checkpoints import BASELINE_FILE, RESTORED_MARKER
+from raftd.spec.checkpoints import BASELINE_FILE, RESTORED_MARKER, SEEK_REQUEST_FILE
 from raftd.spec.file_names import PROJECT, STDIN, from_utf8
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.task_variables import SHELL_VARIABLE
@@ -51,6 +51,8 @@ _INTERRUPT_GRACE_MS = 500
 """How long to wait for the descendants of a stopped or interrupted program, which received the same signal."""
 
 _NO_LOG_FILES = LogFiles({})
+
+_SEEK_REQUEST = f"/{SEEK_REQUEST_FILE}".encode()
 
 _UNDECLARED_HINT = "; if these are scratch files, write them to $TMPDIR or submit with --no-keep"
 
@@ -161,7 +163,9 @@ class ProgramRunner:
     ) -> None:
         """Describe the attempt's checkpoint in its environment. Raises ``NoDiskSpace`` if it could not be restored."""
         scratch_dir = self._link.checkpoint_dir
-        launch.allow_checkpoints(scratch_dir, private_dir, output_dir, stdout_path=logs.stdout_path)
+        launch.allow_checkpoints(
+            scratch_dir, private_dir, output_dir, stdout_path=logs.stdout_path, slot_pid=os.getpid()
+        )
         if (point := launch.request.resume_from) is not None:
             self._link.check_restore_space(point)
             if point.has_stdout and logs.stdout_path:
@@ -360,7 +364,14 @@ class ProgramRunner:
             else:
                 self._receive(USAGE_POLL_MS if usage is not None or termination.is_pending else None)
             self._forward_signals(request, pid, termination)
+            if os.access(self._link.checkpoint_dir + _SEEK_REQUEST, os.F_OK):
+                self._serve_seek()
         return violation
+
+    def _serve_seek(self) -> None:
+        from raftd.files.offsets import serve_seek  # lazy: few programs need it
+
+        serve_seek(Path(os.fsdecode(self._link.checkpoint_dir)), set(self._children.list_task_processes()))
 
     def _wait_for_leftovers(
         self, pid: int, usage: UsageMonitor | None, wait_ms: int, termination: Termination
