@@ -87,7 +87,9 @@ class ProgramRunner:
         request, context = launch.request, launch.context
         self.has_outputs = bool(request.outputs)
         if shell := launch.env.pop(SHELL_VARIABLE.encode(), b""):
-            argv = with_shell(argv, os.fsdecode(shell), search_path(launch.env))
+            argv = with_shell(
+                argv, os.fsdecode(shell), search_path(launch.env), is_strict=bool(request.edition)
+            )
         has_files = request.files and context.files  # most programs can skip the imports of `context.files`
         if not has_files and not request.outputs:  # staged file names use the node's encoding
             argv = list(map(launch.recode, argv))

@@ -11,8 +11,11 @@ import shlex
 from collections.abc import Sequence
 
 from raftd.base.paths import is_noexec
+from raftd.slot.program.shell_dialects import find_unportable_syntax
 from raftd.spec.reason_messages import COMMAND_NOT_FOUND_HINT
 from raftd.spec.shells import SHELLS, USER_SHELLS
+from raftd.spec.task_variables import SHELL_VARIABLE
+from raftd.tasks.failure import AttemptFailed
 
 UTF_8_BOM, UTF_16_BOMS = b"\xef\xbb\xbf", (b"\xff\xfe", b"\xfe\xff")
 
@@ -23,20 +26,31 @@ _HEADER_BYTES = 256
 """How much of a file the kernel reads to determine its executable format."""
 
 
-def with_shell(argv: Sequence[str], shell: str, path: str) -> Sequence[str]:
+def with_shell(argv: Sequence[str], shell: str, path: str, *, is_strict: bool) -> Sequence[str]:
     """Substitute the user's shell in a trailing ``sh -c LINE``, if it is supported and installed on this node.
 
     Args:
         shell: the shell's path on the user's machine. It may be elsewhere on this one.
         path: the value of ``PATH``.
+        is_strict: whether bash stands in for zsh, and the line must mean the same in the shell that runs it.
+
+    Raises:
+        AttemptFailed: the line needs the user's shell, which this node lacks.
     """
     name = os.path.basename(shell)
-    if name in USER_SHELLS and tuple(argv[-3:-1]) == ("sh", "-c"):
-        for file in (_which(shell, "/", path), _which(name, "/", path)):
-            # Lenient: a shell's PATH search also skips what it cannot read.
-            if os.path.isfile(file) and os.access(file, os.X_OK):
-                return (*argv[:-3], file, USER_SHELLS[name], *argv[-2:])
-    return argv
+    if name not in USER_SHELLS or tuple(argv[-3:-1]) != ("sh", "-c"):
+        return argv
+    candidates = (shell, name, "bash") if is_strict else (shell, name)
+    files = (_which(candidate, "/", path) for candidate in candidates)
+    # Lenient: a shell's PATH search also skips what it cannot read.
+    file = next((file for file in files if os.path.isfile(file) and os.access(file, os.X_OK)), "")
+    found = os.path.basename(file) or "sh"
+    if is_strict and found != name and (syntax := find_unportable_syntax(argv[-1], name, found)):
+        raise AttemptFailed(
+            f"this node has no {name}, and {syntax!r} means something else in {found}; "
+            f"install {name}, or run the line as it is with --env {SHELL_VARIABLE}={found}"
+        )
+    return (*argv[:-3], file, USER_SHELLS[found], *argv[-2:]) if file else argv
 
 
 def describe_exec_error(error: OSError, argv: Sequence[str], directory: str, path: str) -> str:

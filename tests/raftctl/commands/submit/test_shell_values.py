@@ -30,7 +30,7 @@ def run_in_shell(shell: str, line: str, value: str) -> str:
     """Return what a command line prints on a node, where `{}` is `value` and `{n}` is 7."""
     argv: Sequence[str] = build_shell_argv(line, ArrayRange.each({"n": [7], "": [value]}))
     argv = [fill(arg, index=0, values=[Value("n", "7"), Value("", value)]) for arg in argv]
-    argv = with_shell(argv, shell, os.environ["PATH"])
+    argv = with_shell(argv, shell, os.environ["PATH"], is_strict=True)
     return subprocess.run(argv, capture_output=True, text=True, check=True).stdout
 
 
@@ -132,7 +132,7 @@ def test_injection_is_rejected_or_inert(shell: str, tmp_path: Path) -> None:
         with suppress(UsageError):  # a rejected line is safe
             argv = build_shell_argv(line, ArrayRange.each({"v": [v], "w": [w]}))
             expanded_argv = [fill(arg, index=0, values=[Value("v", v), Value("w", w)]) for arg in argv]
-            command = with_shell(expanded_argv, shell, os.environ["PATH"])
+            command = with_shell(expanded_argv, shell, os.environ["PATH"], is_strict=True)
             subprocess.run(command, cwd=tmp_path, capture_output=True, check=False)
             assert not (tmp_path / "ran").exists(), (line, v, w)
 
