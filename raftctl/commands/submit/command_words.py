@@ -37,6 +37,7 @@ class Word(NamedTuple):
         is_program: whether it is the first word of a command.
         is_input: whether the command certainly needs the file's contents, as after ``<`` or ``>>``.
         is_overwritten: whether ``>`` replaces the file before the command uses this word.
+        directory: where a preceding ``cd`` has led, relative to the task's directory.
     """
 
     text: str
@@ -44,6 +45,12 @@ class Word(NamedTuple):
     is_program: bool = False
     is_input: bool = False
     is_overwritten: bool = False
+    directory: str = ""
+
+    @property
+    def path(self) -> str:
+        """The word as a path that is relative to the task's directory."""
+        return os.path.normpath(os.path.join(self.directory, self.text)) if self.directory else self.text
 
 
 def split_command(args: Sequence[str]) -> list[Word]:
@@ -71,35 +78,55 @@ def _split_scripts(words: Iterable[Word]) -> Iterator[Word]:
     has_shell, previous = False, ""
     for word in words:
         if has_shell and not word.is_overwritten and re.fullmatch(r"-[a-z]*c", previous):
-            yield from _split_scripts(_split_line(word.text))
+            yield from _split_scripts(_split_line(word.text, word.directory))
         else:
             yield word
         has_shell, previous = has_shell or os.path.basename(word.text) in SHELLS, word.text
 
 
-def _split_line(line: str) -> Iterator[Word]:
+def _split_line(line: str, directory: str = "") -> Iterator[Word]:
     overwritten: set[str] = set()
+    outer_directories: list[str] = []
     operator, command = ";", ""
-    for token in re.finditer(_TOKEN, re.sub(_WORKING_DIRECTORY, os.curdir, line)):
+    for token in re.finditer(_TOKEN, line := re.sub(_WORKING_DIRECTORY, os.curdir, line)):
         if token["word"] is None:
-            operator = token[0]
+            if (operator := token[0]) == "(":
+                outer_directories.append(directory)
+            elif operator == ")" and outer_directories:
+                directory = outer_directories.pop()
             continue
         text = re.sub(QUOTED, lambda match: match[0][1:-1] if match[0][0] != "\\" else match[0][1], token[0])
+        word = Word(text, directory=directory)
         is_program = operator in _SEPARATORS
         command = text if is_program else f"{command} {text}"
         if operator in (">", ">|", ">&"):
-            overwritten.add(os.path.normpath(text))
-        if os.path.normpath(text) in overwritten:
-            yield Word(text, is_overwritten=True)
+            overwritten.add(os.path.normpath(word.path))
+        if os.path.normpath(word.path) in overwritten:
+            yield word._replace(is_overwritten=True)
         elif '"' in token[0] and re.search(r"\$\(|`", text):  # "$(cat a.txt)"
-            yield from _split_line(text)
+            yield from _split_line(text, directory)
         else:
             unquoted = re.sub(QUOTED, "", token[0])
             is_input = operator in ("<", ">>", "<>") or command.startswith(_APPENDERS)
             texts = _expand_braces(text) if re.search(_BRACES, unquoted) else [text]
             for expansion in islice(texts, _MAX_BRACE_WORDS):
-                yield _make_word(expansion, unquoted, is_program=is_program)._replace(is_input=is_input)
+                yield _make_word(expansion, unquoted, is_program=is_program)._replace(
+                    is_input=is_input, directory=directory
+                )
+        if command == f"cd {text}":
+            directory = word.path if _is_local_directory(text, line[: token.start()]) else ""
         operator = " "
+
+
+def _is_local_directory(text: str, line_before: str) -> bool:
+    """Return whether the operand of ``cd`` stands for a directory here, rather than one that the task provides.
+
+    After ``mkdir build`` or ``git clone URL/build``, uploading a file to ``build`` would make that command fail.
+    """
+    if re.search(r"^[-/~]|\$", text):
+        return False
+    top = re.escape(os.path.normpath(text).partition("/")[0])
+    return text.startswith("..") or not re.search(rf"(?<!cd )(?<![\w.-]){top}(?![\w/])", line_before)
 
 
 def _expand_braces(text: str) -> Iterator[str]:

@@ -14,6 +14,7 @@ from raftctl.base.git_ignore import GitIgnore
 from raftctl.base.text import sanitize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
+from raftctl.client.blobs.download_history import DownloadHistory
 from raftctl.client.blobs.inputs import glob_paths, is_renamed
 from raftctl.client.submission import Submission, get_array
 from raftctl.commands.submit.command_words import Word, iter_all_words, split_command
@@ -37,12 +38,18 @@ class Command(NamedTuple):
 def iter_commands(submission: Submission) -> Iterator[Command]:
     """Yield the shared part of a command, and then the part of each array index."""
     words, array = split_command(submission.args), get_array(submission)
-    templates = [word for word in words if array and has_placeholder(word.text, array)]
+    templates = [word for word in words if array and has_placeholder(word.path, array)]
     yield Command(None, [word for word in words if word not in templates], submission.outputs)
     if array is not None and templates:
         for index in map(array.index_at, range(min(array.size, MAX_CHECKED_TASKS))):
             values = array.values_at(index)
-            own_words = [word._replace(text=from_utf8(fill(word.text, index, values))) for word in templates]
+            own_words = [
+                word._replace(
+                    text=from_utf8(fill(word.text, index, values)),
+                    directory=from_utf8(fill(word.directory, index, values)),
+                )
+                for word in templates
+            ]
             yield Command(index, own_words, [fill(pattern, index, values) for pattern in submission.outputs])
 
 
@@ -57,7 +64,7 @@ def find_named_files(
     Args:
         submission: its `inputs` are only the upstream ones.
         inputs: the files that ``--in`` names.
-        list_project: returns the names in the project, if there is one.
+        list_project: returns the names in the project, if there is one. It is called repeatedly.
 
     Raises:
         UsageError: a file must not be uploaded implicitly, or the task would lack its program.
@@ -66,9 +73,9 @@ def find_named_files(
     get_ignore = cache(lambda: GitIgnore(Path()))
     found: dict[str, Path] = {}
     has_warned = False
-    all_words = [word.text for word in iter_all_words(submission.args)]
+    all_words = [word.path for word in iter_all_words(submission.args)]
     supplied = set(map(without_index, inputs))
-    for command, word, name in _iter_missing(submission, inputs, cache(list_project)):
+    for command, word, name in _iter_missing(submission, inputs, list_project):
         patterns = [os.path.normpath(pattern) for pattern in command.outputs if pattern]
         if (name in patterns and not word.is_input) or any(fnmatchcase(name, text) for text in upstream):
             continue
@@ -79,7 +86,7 @@ def find_named_files(
             may_be_stale = False  # without the upload, its download would replace the contents
         elif covering and "/" not in name and not upstream and not _describe_private(name, get_ignore):
             # Uploading from an output directory would create it, and break a rerun's `mkdir`.
-            others = set(_fill_words(all_words, submission, command.array_index)) - {word.text}
+            others = set(_fill_words(all_words, submission, command.array_index)) - {word.path}
             may_be_stale = not any(_names_output(text, name, covering, supplied) for text in others)
         else:
             may_be_stale = bool(covering or upstream)
@@ -103,6 +110,34 @@ def find_named_files(
             found[
                 check_name(name) if command.array_index is None else name_for_index(command.array_index, name)
             ] = Path(name)
+    return found
+
+
+def find_existing_outputs(
+    submission: Submission, inputs: Mapping[str, Path], list_project: Callable[[], Container[str]]
+) -> dict[str, Path]:
+    """Return the user's own files that a literal ``--out`` names. The arguments are as for `find_named_files`.
+
+    The program may update such a file, so without the upload, the download would replace it with only the new part. A
+    file that an earlier task created is omitted, because ``gzip`` or ``make`` would not write it again.
+    """
+    array, history = get_array(submission), DownloadHistory()
+    overwritten = [word.path for word in iter_all_words(submission.args) if word.is_overwritten]
+    indexes = list(map(array.index_at, range(min(array.size, MAX_CHECKED_TASKS)))) if array else [None]
+    writers = defaultdict[str, set[int | None]](set)
+    for index in indexes:
+        outputs = set(map(os.path.normpath, _fill_words(submission.outputs, submission, index)))
+        for name in outputs.difference(map(os.path.normpath, _fill_words(overwritten, submission, index))):
+            writers[name].add(index)
+    found = {}
+    for name, (index, *others) in writers.items():
+        # The files of several tasks are downloaded elsewhere, and a download replaces a symlink but not its target.
+        # Lenient: the download reports an inaccessible directory.
+        if others or not os.path.isfile(name) or os.path.islink(name) or history.is_unmodified(Path(name)):
+            continue
+        key = check_name(name) if index is None else name_for_index(index, name)
+        if not (_is_supplied(name, inputs) or _is_supplied(key, inputs) or name in list_project()):
+            found[key] = Path(name)
     return found
 
 
@@ -152,7 +187,7 @@ def _iter_missing(
                 ]
             elif word.is_glob:
                 missing = _expand(
-                    word.text, all_names if command.array_index is None else names, list_project
+                    word.path, all_names if command.array_index is None else names, list_project
                 )
             else:
                 continue
@@ -163,9 +198,10 @@ def _iter_literal_files(word: Word) -> Iterator[str]:
     if word.is_program and "/" not in word.text:
         return  # it is looked up on PATH, even if a local file has its name
     for text in filter(None, (word.text, word.text.partition("=")[2])):  # --config=a.yaml
+        path = word._replace(text=text).path
         # Lenient: the word need not be a file.
-        if text != "-" and os.path.isfile(text) and not is_renamed(text):
-            yield os.path.normpath(text)
+        if text != "-" and os.path.isfile(path) and not is_renamed(path):
+            yield os.path.normpath(path)
 
 
 def _expand(pattern: str, inputs: Collection[str], list_project: Callable[[], Container[str]]) -> list[str]:
