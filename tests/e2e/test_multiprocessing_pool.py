@@ -221,7 +221,7 @@ GROUPS = """
         from raftctl.api.process_pool import blocking_map
         from raftd.calls.wrappers.chunks import SLOW_CALL_S
 
-        blocking_map.STARTUP_S = float("inf")  # for a busy machine
+        blocking_map.SAMPLE_S = float("inf")  # for a busy machine
         blocking_map.GROUPS_PER_CHUNK = 1
         COUNT, LATE = 6000, 5500
 """

@@ -9,6 +9,7 @@ Tiny items cost less than their transport. Two shortcuts reduce that:
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable
@@ -18,7 +19,7 @@ from typing import Any
 from raftctl.api.process_pool.cpython import MapResult
 from raftctl.api.process_pool.delivery import Delivery
 from raftctl.calls.executor.map_calls import MapCalls
-from raftctl.calls.maps.chunk_core import SHORT_CALL_S, STARTUP_S, TARGET_CHUNK_S, Forecast
+from raftctl.calls.maps.chunk_core import SHORT_CALL_S, TARGET_CHUNK_S, Forecast
 from raftctl.calls.maps.fixed_chunks import Row
 from raftctl.calls.serialization.parts import PAYLOAD_BYTES
 from raftctl.calls.serialization.pickling import function_name
@@ -26,6 +27,7 @@ from raftd.calls.wrappers.chunks import EachRowUntilSlow
 
 LONG_MAP_ITEMS = 5_000  # groups do not repay the wait for a shorter map's first results
 SAMPLE_ITEMS = 100  # how many results decide whether the items are tiny
+SAMPLE_S = 10.0  # how long to wait for them, from the first one
 STEP_ITEMS = 500  # sent at a time until then
 POLL_S = 0.02
 
@@ -92,10 +94,9 @@ class BlockingMap:
         calls.close()
         self._result.wait()
         # Failures have no duration, and neither have the calls that could not be chunked.
-        if sum(chunker.finished_count - chunker.failed_count for chunker in calls.chunkers) == len(
-            self._rows
-        ):
-            call_s = sum(chunker.elapsed_s for chunker in calls.chunkers) / len(self._rows)
+        measured_count = sum(chunker.finished_count - chunker.failed_count for chunker in calls.chunkers)
+        if measured_count == len(self._rows):
+            call_s = sum(chunker.elapsed_s for chunker in calls.chunkers) / measured_count
             if call_s < SHORT_CALL_S:
                 history[key] = call_s
 
@@ -110,7 +111,11 @@ class BlockingMap:
             calls.close()
             self._result.wait()
             return
-        unstarted = self._send_groups(rest, size, TARGET_CHUNK_S / calls.chunkers[-1].chunk_size)
+        item_s = TARGET_CHUNK_S / calls.chunkers[-1].chunk_size
+        calls.close()
+        unstarted = self._send_groups(rest, size, item_s)
+        # A preempted group looks slow too, so its items are still expected to be tiny.
+        calls = self._add_sender(self._function, self._delivery, item_s)
         while not self._wait(POLL_S):
             while unstarted:
                 self._send(calls, unstarted.popleft())
@@ -122,12 +127,14 @@ class BlockingMap:
 
     def _measure_group_size(self, calls: MapCalls) -> int:
         """Send items separately until enough have finished. Return how many fit in a group, or 0 if that is unknown."""
-        argument_bytes, deadline_s = 0, time.monotonic() + STARTUP_S
+        argument_bytes, deadline_s = 0, math.inf
         while (start := self._delivery.count) < len(self._rows) and time.monotonic() < deadline_s:
             if (count := sum(chunker.finished_count for chunker in calls.chunkers)) >= SAMPLE_ITEMS:
                 item_bytes = 1 + argument_bytes // start + self._delivery.result_bytes // count
                 item_count = calls.chunkers[-1].chunk_size // GROUPS_PER_CHUNK
                 return min(item_count, GROUP_BYTES // item_bytes, MAX_GROUP_ITEMS)
+            if count:
+                deadline_s = min(deadline_s, time.monotonic() + SAMPLE_S)
             if not any(chunker.needs_client for chunker in calls.chunkers):  # slow calls may find more slots
                 argument_bytes += self._send(calls, range(start, start + STEP_ITEMS))
             if not argument_bytes or self._wait(POLL_S):  # not chunked, or aborted
