@@ -1,7 +1,7 @@
 """A ``multiprocessing.Pool`` on top of `RaftExecutor`.
 
-Slots are shared, and processes die with their nodes, so ``processes`` can only limit concurrent calls. ``chunksize`` is
-ignored because scripts choose it for a few local processes.
+Slots are shared, and processes die with their nodes, so ``processes`` can only limit concurrent calls. ``chunksize``
+does not set a task's size, because scripts choose it for a few local processes.
 """
 
 from __future__ import annotations
