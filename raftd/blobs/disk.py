@@ -734,8 +734,8 @@ class DiskBlobs:
             return BlobRef(digest, info.size_bytes)
 
     def _sync_file(self, path: Path) -> None:
-        with path.open("rb") as file:
-            self._sync(file.fileno())
+        with path.open("rb") as reader:
+            self._sync(reader.fileno())
 
     def _evict(
         self, limit_bytes: int, *, ignore_holds: bool = False, grace_ms: int = EVICTION_GRACE_MS

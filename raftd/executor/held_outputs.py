@@ -156,11 +156,13 @@ def _has_unstored_work(attempt: AttemptState) -> bool:
 def _keep_files(held_dir: Path) -> bool:
     """Move held output files to ``kept/``, and return whether that succeeded."""
     destination = held_dir.parent.parent / KEPT_DIRECTORY / held_dir.name
-    with skip_on_error(held_dir):
+    try:
         keep_outputs(held_dir, None, destination)
-        log.warning("outputs not stored; keeping them in %s", destination)
-        return True
-    return False
+    except OSError as error:
+        log.warning("cannot keep the outputs in %s: %s", held_dir, error)
+        return False
+    log.warning("outputs not stored; keeping them in %s", destination)
+    return True
 
 
 def _keep_stdout(output: AttemptOutput, directory: Path) -> bool:

@@ -50,7 +50,7 @@ class ResultPrinter:
         self._tag = format_tag(task) if tag else None
         self._is_mid_line = False
 
-    def print(self, content: bytes) -> None:
+    def write_all(self, content: bytes) -> None:
         """Print the whole result."""
         self.write(content)
         self.finish()

@@ -95,7 +95,7 @@ async def print_results(
             elif file is not None:
                 output.notify(options, f"wrote {file.stat().st_size} bytes to {file}")
             elif tag:
-                ResultPrinter(task, len(content), tag=True).print(content)
+                ResultPrinter(task, len(content), tag=True).write_all(content)
             elif task.kind == image.KIND and output.supports_images():
                 tiles.append(image.read_tile(content))
             else:
@@ -279,7 +279,7 @@ def _print_result(task: Task, content: bytes) -> None:
                 suggest_sdk_call(task),
             ) from error
         return
-    ResultPrinter(task, len(content), tag=False).print(content)
+    ResultPrinter(task, len(content), tag=False).write_all(content)
 
 
 async def save_outputs(

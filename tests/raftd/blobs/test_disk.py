@@ -10,6 +10,7 @@ import errno
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -311,7 +312,7 @@ def test_cached_copy_is_synced_only_if_it_becomes_or_replaces_a_replica(
     digest = blobs.put(b"input", pinned=False).digest
     assert not synced
 
-    for make_replica in (lambda: blobs.pin(digest), lambda: blobs.put(b"input", pinned=False)):
+    for make_replica in (partial(blobs.pin, digest), partial(blobs.put, b"input", pinned=False)):
         synced.clear()
         make_replica()
         path = blobs.path(digest)

@@ -6,7 +6,8 @@ from raftd.blobs.ref import compute_ref
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from raftd.spec.editions import Edition
 from tests.support import EFFORT
-from tests.verification.sim.executor import file_content, printed_by
+from tests.verification.sim.blobs import file_content
+from tests.verification.sim.executor import printed_by
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.scenario import Scenario
 
