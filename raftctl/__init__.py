@@ -6,6 +6,7 @@ SDK classes are imported lazily, so that a task does not load gRPC merely becaus
 import importlib
 from typing import TYPE_CHECKING
 
+from raftctl.base import start_directory as _start_directory  # noqa: F401  # before the program leaves it
 from raftd import __version__  # also rejects Windows
 
 __all__ = [
@@ -29,6 +30,7 @@ __all__ = [
     "DataLost",
     "Dependency",
     "DeserializationError",
+    "DirectoryError",
     "Event",
     "EventBatch",
     "ExecutingRow",
@@ -159,6 +161,7 @@ if TYPE_CHECKING:
         ClientClosed,
         DataLost,
         DeserializationError,
+        DirectoryError,
         IncompatibleVersion,
         InvalidArguments,
         InvalidRequest,

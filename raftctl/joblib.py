@@ -25,7 +25,6 @@ from typing import Any
 import raftctl  # its classes load lazily: task processes import this module too, and do not need gRPC
 from raftd.calls.coroutines import invoke
 from raftd.calls.wrappers import memmaps
-from raftd.spec.file_names import FILES_GUIDE
 
 try:
     import joblib  # type: ignore[import-untyped]  # joblib has no types
@@ -77,7 +76,9 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **hints: Any) -> int:
         """Set up for a `Parallel` call, ignoring hints that apply only to local process pools."""
         if (self.backend_kwargs | hints).get("outputs"):  # joblib returns no task ids to download them from
-            raise TypeError(f"joblib cannot return output files; try: return their bytes; {FILES_GUIDE}")
+            raise TypeError(
+                "joblib cannot return output files; try: omit outputs=, since a call's files come home"
+            )
         if parallel is not self.parallel:
             # `Parallel` objects under one `parallel_config` share a backend, but each needs its own executor.
             backend = copy.copy(self)

@@ -117,7 +117,9 @@ class Caller:
             **options: `Submission` fields such as ``retries``. In addition, ``send_modules=False`` skips uploading this
                 program's modules to remote nodes that already have them installed, and ``forward_output=False``
                 keeps the calls' stdout, stderr and log records out of this program's. ``request_id``, ``cron``,
-                ``timezone`` and ``replace`` apply only to ``enqueue``.
+                ``timezone`` and ``replace`` apply only to ``enqueue``. ``share`` lists the files, directories and
+                glob patterns that calls see on a node that lacks this program's directory; ``"."`` shares all of it.
+                ``share_limit`` bounds their size, and is ``"100M"`` by default.
 
         Raises:
             TypeError: an option is unknown, or is a field that `call` sets itself, such as ``args``.

@@ -28,6 +28,7 @@ from raftctl.calls.maps.fixed_chunks import split_rows, validate_chunksize
 from raftctl.calls.maps.map_env import are_lazy
 from raftctl.calls.maps.outcomes import Outcomes
 from raftctl.calls.serialization.pickling import function_name
+from raftctl.calls.sharing.options import describe_project
 from raftctl.client.stream.outages import UNREACHABLE_TIMEOUT_S
 from raftctl.client.stream.task_stream import MAX_IN_FLIGHT
 from raftctl.client.submission import CallOptions, reject_unknown
@@ -121,6 +122,7 @@ class RaftExecutor(concurrent.futures.Executor):
                 ``project`` names a Python project's directory or script: calls run in a copy of it, with its
                 dependencies. ``project_extras`` and ``project_groups`` add optional ones (see
                 `Client.upload_files`). ``forward_output=False`` leaves the calls' output only in ``raftctl logs``.
+                ``share`` and ``share_limit`` are as in `Client.with_options`.
 
         Raises:
             ValueError: `max_workers` or `max_tasks_per_child` is not positive, or the latter is combined with "fork".
@@ -143,7 +145,8 @@ class RaftExecutor(concurrent.futures.Executor):
         blocking, submitter = client._blocking, client._submitter  # noqa: SLF001  # hidden only from users
         try:
             submitter = submitter.for_executor(setup, client_id).with_options(
-                self._upload_project(blocking, dict(options))
+                self._upload_project(blocking, dict(options)),
+                project=describe_project(project) if (project := options.get("project")) else None,
             )
         except BaseException:
             client.close()
@@ -310,6 +313,10 @@ class RaftExecutor(concurrent.futures.Executor):
             [32, 81, 64]
         """
         reject_unknown(kwargs, {"timeout", "chunksize", "buffersize", "progress"}, "map option")
+        if self._executor_state.submitter.template.outputs:  # no result has a task id to download them from
+            raise TypeError(
+                "map cannot return output files; try: omit outputs=, since a call's files come home"
+            )
         _validate_buffersize(buffersize)
         if chunksize is not None:
             validate_chunksize(chunksize)
@@ -368,6 +375,7 @@ class RaftExecutor(concurrent.futures.Executor):
 
         Raises:
             ClusterLost, ClientClosed, OSError: with `wait`, as in `Client.close`.
+            DirectoryError: with `wait`, a process changed shared files after its last call, so they are lost.
         """
         earlier_interrupt = interrupts.current_interrupt()
         try:

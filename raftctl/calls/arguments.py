@@ -83,4 +83,6 @@ class FutureArguments:
             futures.pass_on_failures(call.arguments, call.future)
             with contextlib.suppress(concurrent.futures.InvalidStateError):  # the future was cancelled
                 call.future.set_exception(error)
+        if call.directory is not None:  # it must see its arguments' files
+            call.directory.request()
         self._inbox.put(call)

@@ -31,6 +31,9 @@ def prepare(
     _validate_arguments(fn, args, kwargs)
     options = submitter.template
     _validate_options(options)
+    if (sharing := submitter.runtime_env.sharing) is not None and sharing.patterns:
+        hint = "files=client.upload_files(...); the job's new files are its outputs"
+        raise errors.InvalidRequest("a background job cannot share your directory", hint, "share")
     if extract_futures(args, kwargs)[2]:
         raise errors.InvalidArguments(
             "enqueue cannot take a future as an argument",

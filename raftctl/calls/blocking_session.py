@@ -29,6 +29,7 @@ class BlockingSession:
 
     async def _start_threads(self) -> None:
         self.calls.driver.completer.start()
+        self.calls.driver.files.thread.start()
         router = self.calls.connection.router
         router.stubs(router.nodes.best)
 

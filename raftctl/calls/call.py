@@ -10,6 +10,8 @@ from msgspec import Struct, field
 
 from raftctl.calls.futures import Future, state_of
 from raftctl.calls.serialization.parts import NO_CALL, PickledCall
+from raftctl.calls.sharing.directory import NO_SNAPSHOT, SharedDirectory, Snapshot
+from raftctl.client.blobs.spooled import BlobData
 from raftctl.client.stream.core import Stage
 from raftctl.client.submit.request_ids import new_request_id, set_request_age
 from raftd.pb import scheduler_pb2 as pb
@@ -26,6 +28,8 @@ class Call(Struct, eq=False):
         arguments: futures passed as arguments, which must complete before the call is sent.
         refs: objects to keep alive until the call finishes.
         parent: the task id and attempt number whose failure cancels the call.
+        directory: the one that it runs in a copy of, on a node that cannot see it.
+        snapshot: that directory's layers. Released once the cluster accepts it.
     """
 
     future: Future[Any]
@@ -42,6 +46,8 @@ class Call(Struct, eq=False):
     parent: tuple[str, int] | None = None
     may_be_retried: bool = False
     parts: tuple[str, ...] = ()
+    directory: SharedDirectory | None = None
+    snapshot: Snapshot = NO_SNAPSHOT
 
     @property
     def is_tied(self) -> bool:
@@ -51,11 +57,13 @@ class Call(Struct, eq=False):
     def digests(self) -> Iterator[str]:
         """Yield the digests of all input blobs."""
         yield from self.blobs
+        yield from self.snapshot.blobs
         yield from self.pickled.parts
 
-    def input_blobs(self) -> dict[str, bytes]:
+    def input_blobs(self) -> dict[str, BlobData]:
         """Return the contents of all input blobs, by digest."""
-        return {**self.blobs, **{digest: part.data for digest, part in self.pickled.parts.items()}}
+        parts = {digest: part.data for digest, part in self.pickled.parts.items()}
+        return {**self.blobs, **self.snapshot.blobs, **parts}
 
     def measure(self) -> None:
         """Set `stored_bytes` and `parts`."""
@@ -64,7 +72,7 @@ class Call(Struct, eq=False):
 
     def drop_payload(self) -> None:
         """Free the pickle."""
-        self.pickled = NO_CALL
+        self.pickled, self.snapshot = NO_CALL, NO_SNAPSHOT
 
     def encode(self) -> pb.Submission:
         """Build the message to send or resend."""
@@ -80,6 +88,8 @@ class Call(Struct, eq=False):
         submission.payload = self.pickled.payload()
         if self.parent is not None:
             submission.parent_id, submission.parent_attempt = self.parent
+        for name, digest in self.snapshot.files.items():
+            submission.files[name] = digest
         for digest in self.pickled.parts:
             submission.files[PINNED_PREFIX + digest] = digest
         return submission

@@ -34,6 +34,9 @@ def set_outcome(future: Future[Any], task: pb.TaskFinished, data: bytes) -> None
     if task.state == pb.TASK_STATE_CANCELLED and state_of(future).is_cancel_requested and future.cancel():
         return
     with contextlib.suppress(concurrent.futures.InvalidStateError):
+        if (file_error := state_of(future).file_error) is not None:
+            fail_call(future, file_error, task)
+            return
         try:
             if report := call_warnings.issue(data):
                 from raftd.calls.reporting.package_versions import check_report  # lazy: slow to import

@@ -20,6 +20,7 @@ from raftctl.calls.unretrieved import DroppedCalls
 from raftctl.calls.wait_monitor import WaitMonitor
 from raftd import errors
 from raftd.calls.reporting import call_warnings
+from raftd.errors.futures import UnsharedFile
 from raftd.pb import scheduler_pb2 as pb
 
 
@@ -63,7 +64,7 @@ class ResultDelivery:
     def fail(self, future: Future[Any], error: BaseException) -> None:
         """Complete a future with an error."""
         # A closing client warns about its own unacknowledged calls.
-        if futures.is_unacknowledged(future) and not isinstance(error, errors.ClientClosed):
+        if futures.is_unacknowledged(future) and not isinstance(error, errors.ClientClosed | UnsharedFile):
             self._dropped.record(error, state_of(future).submitted_s, futures.count_calls([future]))
         self._completer.fail(future, error)
         self._changed.set()

@@ -16,6 +16,7 @@ from raftctl.calls.completer import Completer
 from raftctl.calls.crash_warnings import CrashWarner
 from raftctl.calls.decoding import set_outcome
 from raftctl.calls.delivery import ResultDelivery
+from raftctl.calls.file_exchange import FileExchange
 from raftctl.calls.futures import Future, state_of
 from raftctl.calls.inbox import Inbox, closed_error
 from raftctl.calls.output.forwarding import OutputForwarder
@@ -29,6 +30,7 @@ from raftctl.client.connection import Connection
 from raftctl.client.models import Task, TaskState
 from raftctl.client.stream.task_stream import TaskStream
 from raftd import errors
+from raftd.calls.sharing.changes import has_report
 from raftd.errors.futures import ClusterLost
 from raftd.pb import scheduler_pb2 as pb
 
@@ -60,13 +62,19 @@ class CallDriver:
         self.results = ResultDelivery(self.completer, self.output, self.dropped, monitor, stream.changed)
         self.arguments = FutureArguments(self.inbox, self.completer, self.dropped, self._list_calls)
         self._releaser = Releaser(connection.sender, connection.blobs, lambda: self._core.tasks)
+        self.files = FileExchange(self, stream, connection.blobs)
         self.lost_error: ClusterLost | None = None
         self._notifier.subscribe(self.on_fatal_error)
 
     @property
     def pending_count(self) -> int:
         """The number of unfinished calls. Thread-safe."""
-        return len(self.inbox.calls) + len(self._core.tasks) + self.output.pending_count
+        return (
+            len(self.inbox.calls)
+            + len(self._core.tasks)
+            + len(self.files.delivering)
+            + self.output.pending_count
+        )
 
     @property
     def unfinished(self) -> list[Future[Any]]:
@@ -74,7 +82,7 @@ class CallDriver:
         return [call.future for call in self._list_calls()]
 
     def _list_calls(self) -> list[Call]:
-        return [*self._core.tasks, *self.inbox.calls]
+        return [*self._core.tasks, *self.files.delivering.copy().values(), *self.inbox.calls]
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
@@ -86,6 +94,8 @@ class CallDriver:
         futures.bind_to_thread(call.future, inbox.thread_id)
         if call.arguments:
             self.completer.start()
+        if call.directory is not None:
+            self.files.thread.start()
         inbox.put(call)
 
     def _process_inbox(self) -> None:
@@ -98,6 +108,8 @@ class CallDriver:
         elif call.arguments:
             self._core.add(call, is_ready=False)
             self.arguments.wait(call)
+        elif call.directory is not None:
+            self.files.add(call)
         else:
             self._core.add(call)
 
@@ -187,8 +199,18 @@ class CallDriver:
     def on_finished(self, task: Call, end: pb.TaskFinished, data: bytes) -> None:
         """See `TaskObserver`."""
         state_of(task.future).result_bytes = len(data)
+        if task.directory is not None and has_report(data) and not task.future.cancelled():
+            self.files.receive(task, end, data)
+            return
         self._releaser.on_delivered(task, end, len(data) or end.blob.size_bytes)
         self.results.complete(task.future, end, data)
+
+    def deliver(self, task: Call, end: pb.TaskFinished, data: bytes, *, installed_bytes: int | None) -> None:
+        """See `ExchangeOwner`."""
+        if installed_bytes is not None:  # otherwise its files stay uncollected
+            self._releaser.on_delivered(task, end, len(data) + installed_bytes, has_files=True)
+        self.results.complete(task.future, end, data)
+        self.stream.send()
 
     def on_failed(self, task: Call, error: Exception) -> None:
         """See `TaskObserver`."""
@@ -221,11 +243,13 @@ class CallDriver:
         self.inbox.close()
         try:
             await self.stream.flush_cancels()
+            await self.files.drain()
             await self.output.drain()
             await self.flush_releases()
         finally:  # every future must complete, even after Ctrl-C
             stopped = self._stop(closed_error)
             self.completer.close()
+            self.files.thread.close()
         for task in stopped:
             with contextlib.suppress(asyncio.CancelledError, errors.RaftdError):
                 await task
@@ -233,10 +257,16 @@ class CallDriver:
     def _stop(self, make_error: Callable[[Call], Exception]) -> list[asyncio.Task[None]]:
         """Fail all futures. Cancel and return all background tasks except the current one."""
         self.inbox.drain(self._add)
-        calls = self._core.tasks
+        calls = self._list_calls()
         for call in calls:
             self._core.remove(call)
         for call in calls:
             self.results.fail(call.future, make_error(call))
         self._notifier.end_calls()
-        return [*self.stream.stop(), *self._releaser.stop(), *self.output.stop(), *self._monitor.stop()]
+        return [
+            *self.files.stop(),
+            *self.stream.stop(),
+            *self._releaser.stop(),
+            *self.output.stop(),
+            *self._monitor.stop(),
+        ]

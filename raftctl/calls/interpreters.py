@@ -41,6 +41,7 @@ async def stop_interpreters(
 
     Raises:
         WaitTimedOut: they or their child processes exceeded ``stop_grace_ms``.
+        DirectoryError: they exited with changes that did not come home.
         Unavailable: the cluster or one of `nodes` does not respond.
     """
     request = pb.StopInterpretersRequest(submitter_id=submitter_id, nodes=() if has_retries else nodes)
@@ -73,12 +74,12 @@ async def stop_interpreters(
         response = await poll()
         # Report the timeout even if none remain: they may have been killed.
         if time.monotonic() >= start_s + response.grace_ms / 1000:
-            _check_children(response)
+            _check_losses(response)
             raise errors.WaitTimedOut(
                 f"they did not exit within {response.grace_ms} ms",
                 "shorten their threads and exit handlers, or increase the nodes' stop_grace_ms",
             )
-    _check_children(response)
+    _check_losses(response)
 
 
 async def _wait_for_threads(
@@ -105,7 +106,12 @@ async def _wait_for_threads(
     return None
 
 
-def _check_children(response: pb.StopInterpretersResponse) -> None:
+def _check_losses(response: pb.StopInterpretersResponse) -> None:
+    if response.lost_files:
+        raise errors.DirectoryError(
+            f"files changed after a process's last call, and are lost: {', '.join(response.lost_files)}",
+            "finish writing before the call returns, or use shared storage",
+        )
     if response.killed_children:
         raise errors.WaitTimedOut(
             f"these child processes were killed: {'; '.join(response.killed_children)}",

@@ -60,12 +60,14 @@ class Releaser:
         self._wakeup = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    def on_delivered(self, call: Call, end: pb.TaskFinished, result_bytes: int) -> None:
-        """Release a call whose outcome has arrived, if that frees any blob."""
+    def on_delivered(
+        self, call: Call, end: pb.TaskFinished, result_bytes: int, *, has_files: bool = False
+    ) -> None:
+        """Release a call whose outcome has arrived, if that frees any blob. Its files must have been written."""
         size_bytes = max(result_bytes, call.stored_bytes)
         # A failed call stays available for `retry` and for debugging, unless it is very large.
         limit_bytes = MAX_INLINE_RESULT_BYTES if end.state == pb.TASK_STATE_SUCCEEDED else MAX_PAYLOAD_BYTES
-        if (size_bytes > limit_bytes or call.parts) and call.is_tied:
+        if (size_bytes > limit_bytes or call.parts or has_files) and call.is_tied:
             self._task_ids.append(end.task_id)
             self._add(call, size_bytes)
 

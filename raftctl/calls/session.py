@@ -44,6 +44,7 @@ from raftctl.calls.futures import (
 )
 from raftctl.calls.interrupts import Canceller
 from raftctl.calls.maps.named_map import MapRegistry
+from raftctl.calls.sharing.options import ShareOptions
 from raftctl.calls.unretrieved import describe_unacknowledged, format_error
 from raftctl.calls.wait_monitor import WaitMonitor
 from raftctl.client.connection import Connection
@@ -79,7 +80,7 @@ class CallSession:
         self.connection = connection
         endpoints = connection.endpoints
         MAIN_TRACKER.invalidate()
-        self.runtime_env = CallEnvPacker(endpoints.state, endpoints.cluster)
+        self.runtime_env = CallEnvPacker(endpoints.state, endpoints.cluster, sharing=ShareOptions())
         monitor = WaitMonitor(connection.sender, endpoints, self.list_unfinished)
         self.driver = CallDriver(connection, monitor, max_in_flight, unreachable_timeout_s)
         self.canceller = Canceller(self.driver, endpoints, self.fork_guard)
@@ -171,7 +172,7 @@ class CallSession:
         """
         if not self.fork_guard.is_owner:
             return
-        trackers = self.driver.dropped, self.driver.output.write_errors
+        trackers = self.driver.dropped, self.driver.output.write_errors, self.driver.files.losses
         failures = [failure for tracker in trackers if (failure := tracker.take()) is not None]
         raised = failures.pop(0) if failures and not is_failure(error) else None
         for failure in failures:

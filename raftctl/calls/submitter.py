@@ -34,6 +34,7 @@ from raftctl.calls.serialization import pickling
 from raftctl.calls.serialization.map_input import MapInput
 from raftctl.calls.serialization.parts import NO_CALL, pickle_call
 from raftctl.calls.session import CallSession
+from raftctl.calls.sharing.options import SHARE_OPTIONS, Project, ShareOptions, update_options
 from raftctl.client import wire
 from raftctl.client.environment.runtime_env import PackedEnv
 from raftctl.client.process.omitted_files import find_omitted
@@ -197,10 +198,12 @@ class CallSubmitter:
     def with_env(self, chunk: Call, env: PackedEnv) -> Call:
         """Return a copy of a prepared chunk function with another runtime environment."""
         message = self._get_message(chunk.template.name, env, is_chunk=True)
-        return replace(chunk, template=message, blobs=env.blobs)
+        return replace(chunk, template=message, blobs=env.blobs, directory=env.directory)
 
-    def with_options(self, options: dict[str, Any], *, can_enqueue: bool = False) -> CallSubmitter:
-        """See `Caller.with_options`."""
+    def with_options(
+        self, options: dict[str, Any], *, can_enqueue: bool = False, project: Project | None = None
+    ) -> CallSubmitter:
+        """See `Caller.with_options`. `project` is the one that an executor has uploaded."""
         allowed = _TASK_OPTIONS | ENQUEUE_OPTIONS if can_enqueue else _TASK_OPTIONS
         for name in options.keys() & OPTIONS.keys() - allowed:
             if name in ENQUEUE_OPTIONS:
@@ -211,7 +214,8 @@ class CallSubmitter:
                 "only executors have initializers; try: RaftExecutor(initializer=load), "
                 "or call a loader that has @functools.cache and is defined in an imported module"
             )
-        reject_unknown(options, {*allowed, "send_modules", "forward_output"}, "call option")
+        reject_unknown(options, {*allowed, "send_modules", "forward_output", *SHARE_OPTIONS}, "call option")
+        share_options = {name: options[name] for name in options.keys() & SHARE_OPTIONS}
         parsed = Submission("python", **{name: options[name] for name in options.keys() & allowed})
         validate_submission(parsed)
         wire.encode_submission(parsed)  # fail now instead of in every call
@@ -223,17 +227,41 @@ class CallSubmitter:
                 raise InvalidRequest(f"cannot look up {names[0]!r} without blocking the event loop", hint)
             owner = parsed.owner if "owner" in options else self.template.owner  # whose names may match
             parsed = self._resolve_dependencies(replace(parsed, owner=owner))
-        options = {name: getattr(parsed, name, value) for name, value in options.items()}
+        options = {
+            name: getattr(parsed, name, value) for name, value in options.items() if name not in SHARE_OPTIONS
+        }
         env_names = {"cwd", "inherit_env", "env", "send_modules", "forward_output"}
         env_options: dict[str, Any] = {name: options.pop(name) for name in env_names & options.keys()}
         if PROJECT in options.get("files", {}):
             env_options["send_modules"] = False  # the project already contains them
             outputs = options.get("outputs", self.template.outputs)
             env_options["git_ignored"] = find_omitted(options["files"], (), outputs)
-        runtime_env = self.runtime_env.with_options(**env_options) if env_options else self.runtime_env
         template = replace(self.template, **options)
+        sharing = self._select_sharing(template, share_options, project, cwd=env_options.get("cwd"))
+        if sharing != self.runtime_env.sharing:
+            env_options["sharing"] = sharing
+        runtime_env = self.runtime_env.with_options(**env_options) if env_options else self.runtime_env
         runtime_env.validate_cwd(template)
         return CallSubmitter(self.session, runtime_env, template, self._client_id, self._resolve_dependencies)
+
+    def _select_sharing(
+        self, template: Submission, options: dict[str, Any], project: Project | None, *, cwd: object
+    ) -> ShareOptions | None:
+        """Return what calls share, or None if their files do not come home. Raises InvalidRequest."""
+        sharing = update_options(self.runtime_env.sharing or ShareOptions(), options, project)
+        obstacles = {
+            "cwd=": cwd,
+            "outputs=": template.outputs,
+            "name=": template.name and not self.runtime_env.is_executor,
+            "a project in files=": PROJECT in template.files and sharing.project is None,
+            "the earlier options": self.runtime_env.sharing is None,
+        }
+        if (obstacle := next(filter(obstacles.get, obstacles), None)) is None:
+            return sharing
+        if sharing.patterns:
+            hint = "omit one of them; a call without share= can take files=client.upload_files(...)"
+            raise InvalidRequest(f"share= cannot be combined with {obstacle}", hint)
+        return None
 
     def for_executor(self, setup: InterpreterSetup | None, client_id: str) -> CallSubmitter:
         """Return a copy for an executor. Without `setup`, it shares the processes of the program's clients."""
@@ -287,7 +315,16 @@ class CallSubmitter:
             log.warning(_LARGE_CALL_WARNING, message.name, pickled.size_bytes / 1_000_000)
         # A multiprocessing manager deletes an object along with its last proxy, which may be an argument.
         refs = (fn, args, kwargs) if "multiprocessing.managers" in sys.modules else None
-        return Call(future, message, pickled, env.blobs, dependencies, refs=refs, parent=parent)
+        return Call(
+            future,
+            message,
+            pickled,
+            env.blobs,
+            dependencies,
+            refs=refs,
+            parent=parent,
+            directory=env.directory,
+        )
 
     def _get_message(self, name: str, env: PackedEnv, *, is_chunk: bool) -> pb.Submission:
         """Return the cached message template for this name. Raises InvalidRequest for an invalid option."""
@@ -327,5 +364,7 @@ class CallSubmitter:
         future = call.future
         if not future.done():
             self._check_fork()
+            if call.directory is not None:
+                call.directory.request()
             self._driver.start(call)
         return future

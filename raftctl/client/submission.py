@@ -512,6 +512,8 @@ class CallOptions(TypedDict, total=False):
 
     send_modules: bool
     forward_output: bool
+    share: _Paths
+    share_limit: str
     name: str
     owner: str
     cpus: int

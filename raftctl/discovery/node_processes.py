@@ -11,7 +11,6 @@ from typing import Annotated, Final
 import msgspec
 
 from raftctl.base.durations import format_iso
-from raftctl.base.mounts import is_network_device
 from raftctl.base.private_files import write_json
 from raftctl.base.record import Record
 from raftctl.discovery.cluster_paths import ClusterPaths
@@ -31,6 +30,7 @@ from raftctl.discovery.process import (
     read_environment,
 )
 from raftd.base.bounded_read import decode, read_small
+from raftd.base.mounts import is_network_device
 from raftd.base.paths import exists
 from raftd.errors import RaftdError, Rejected
 

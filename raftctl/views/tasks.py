@@ -176,13 +176,6 @@ def summarize_usage(task: Task) -> str:
     return ", ".join(f"{label} {value}" for label, value in fields if value)
 
 
-def format_lost_files(task: Task) -> str | None:
-    """Return a warning if a call's last attempt wrote files that the node does not keep."""
-    if task.kind != "python" or not (task.last_attempt and task.last_attempt.undeclared_files_deleted):
-        return None
-    return f"files that {task.task_id} wrote to a temporary directory are lost; try: {prog()} logs {task.task_id}"
-
-
 def _suggest_shell_fix(task: Task) -> str:
     """Return a hint for a shell's last message. The status is not enough: bash also exits with 127 for ``set -u``."""
     stderr = task.reason_fields.get("stderr", "")
@@ -230,7 +223,6 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         ("paused", f"until `{prog()} resume {task.task_id}`" if is_paused else None),
         ("reason", Text(sanitize(task.reason), style="red") if task.reason else None),
         ("note", note if note and note != task.reason else None),
-        ("warning", format_lost_files(task)),
         ("kept", _format_task_retention(task)),
         ("collected", _format_time(task.collected_at_ms, now) if task.collected_at_ms else None),
         ("cron", f"{task.cron}  ({task.timezone or 'UTC'})" if task.cron else None),

@@ -29,14 +29,12 @@ class RunningCall:
 
     Attributes:
         open_cached: the interpreter's ``InputCache.open``.
-        remote_workdir: the working directory, if it is a temporary one on a remote node.
         outcomes: whether each call in a chunk succeeded.
     """
 
     def __init__(self) -> None:
         self.leftovers = Leftovers()
         self.open_cached: Callable[[str, Callable[[str], Path]], RawIOBase] | None = None
-        self.remote_workdir: Path | None = None
         self.outcomes: tuple[bool, ...] = ()
 
     def open_input(self, digest: str) -> RawIOBase:

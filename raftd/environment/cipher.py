@@ -7,7 +7,7 @@ because an interpreter may later see only the submitter's packages (``raftd.slot
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Any, BinaryIO
 
@@ -51,9 +51,17 @@ def decrypt(data: bytes, key: str) -> bytes:
         raise NotStarted(f"raftd {__version__} on this node cannot decrypt the runtime environment") from None
 
 
-def _stream_cipher(key: bytes) -> Cipher[modes.CTR]:
+def _stream_cipher(key: bytes, block: int = 0) -> Cipher[modes.CTR]:
     # A key encrypts only one plaintext, so it needs no nonce. The blob's digest authenticates the ciphertext.
-    return Cipher(algorithms.AES(key), modes.CTR(bytes(16)))
+    return Cipher(algorithms.AES(key), modes.CTR(block.to_bytes(16, "big")))
+
+
+def open_stream(key: bytes, offset: int = 0) -> Callable[[bytes], bytes]:
+    """Return a function that encrypts or decrypts consecutive pieces from an offset, as in `encrypt_blob`."""
+    block, skipped_bytes = divmod(offset, 16)
+    update = _stream_cipher(key, block).encryptor().update
+    update(bytes(skipped_bytes))
+    return update
 
 
 def encrypt_blob(pieces: Iterable[memoryview], key: bytes) -> bytes:

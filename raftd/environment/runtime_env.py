@@ -102,6 +102,30 @@ class MainProgram(Struct):
     checksums: dict[str, dict[str, int]] = {}
 
 
+class SharedRoot(Struct, frozen=True):
+    """The submitter's directory, of which a node that cannot see it makes a copy (``raftd.calls.copies``).
+
+    Names are relative to it, and are bytes because they need not be valid UTF-8.
+
+    Attributes:
+        key: identifies it, and encrypts its layers.
+        paths: the absolute paths by which the submitter knows it.
+        cwd, start_dir: the names of the submitter's working directory, and of the one in which it started.
+        modules: the name of each file in the module bundle that is inside it.
+        has_all_modules: whether all of them are.
+        patterns, limit_bytes: ``share=`` and ``share_limit=``, which nested calls inherit.
+    """
+
+    key: bytes = b""
+    paths: tuple[bytes, ...] = ()
+    cwd: bytes = b""
+    start_dir: bytes = b""
+    modules: dict[bytes, bytes] = {}
+    has_all_modules: bool = True
+    patterns: tuple[bytes, ...] = ()
+    limit_bytes: int = 0
+
+
 class RuntimeEnv(Struct):
     """A task's runtime environment.
 
@@ -127,6 +151,7 @@ class RuntimeEnv(Struct):
         programs: the files that the submitter's ``PATH`` finds for the command, if a remote task inherits it.
         required_variables: the submitter's variables that a remote task's command line reads. It fails without them.
         git_ignored: the files that the project or module bundle omits; see ``raftd.spec.git_ignored``.
+        shared: set if the submitter writes the call's changes to its directory.
     """
 
     cwd: str = ""
@@ -149,6 +174,7 @@ class RuntimeEnv(Struct):
     programs: tuple[bytes, ...] = ()
     git_ignored: tuple[str, ...] = ()
     required_variables: tuple[str, ...] = ()
+    shared: SharedRoot | None = None
 
     @property
     def is_local(self) -> bool:

@@ -13,7 +13,7 @@ from types import ModuleType
 from raftd.environment import tracebacks
 from raftd.environment.module_bundle import write_modules
 from raftd.environment.path_modules import FINDER, SubmittedSourceLoader
-from raftd.environment.runtime_env import MainProgram, RuntimeEnv
+from raftd.environment.runtime_env import MainProgram, RuntimeEnv, SharedRoot
 from raftd.environment.stored_env import FindBlob
 
 
@@ -25,6 +25,7 @@ class _Submitter:
         runtime: None until ``enter`` is called.
         modules: see ``RuntimeEnv.modules``.
         path: its ``sys.path``; None until ``enter`` is called.
+        copy: the root of the private copy of its directory, and that directory.
     """
 
     def __init__(self) -> None:
@@ -34,6 +35,7 @@ class _Submitter:
         self.modules = ""
         self.path: Sequence[str] | None = None
         self.sources: Mapping[str, bytes] = {}
+        self.copy: tuple[str, SharedRoot] | None = None
         self._base_path: tuple[str, ...] = ()
 
     def set_modules(self, path: Sequence[str], sources: Mapping[str, bytes]) -> None:
@@ -65,6 +67,15 @@ class _SourceFinder:  # not a MetaPathFinder: importlib.abc costs 0.7 MB per slo
                 if hasattr(finder, "find_spec")
             )
             spec = next(filter(None, (finder.find_spec(fullname, path, target) for finder in finders)), None)
+        if (
+            spec is not None
+            and spec.origin
+            and spec.origin.endswith(".py")
+            and (place := find_place(spec.origin))
+        ):
+            spec.loader = SubmittedSourceLoader(fullname, place, Path(spec.origin).read_bytes())
+            spec.origin = place
+            return spec
         if spec is None or spec.origin is None or spec.origin not in _submitter.sources:
             return None  # defer to the next finder
         spec.loader = SubmittedSourceLoader(fullname, spec.origin, _submitter.sources[spec.origin])
@@ -104,6 +115,25 @@ def enter(
         _submitter.set_modules(runtime.path, runtime.sources)
     FINDER.install(runtime.path_modules, has_copies=bool(project or runtime.modules))
     _submitter.runtime = runtime
+
+
+def place_modules(root: str, shared: SharedRoot) -> None:
+    """Give the bundled modules a ``__file__`` in a private copy, so that they find the files beside them."""
+    _submitter.copy = root, shared
+
+
+def find_place(file: str) -> str:
+    """Return the path in the private copy for a file of the extracted bundle, or "" if it has none."""
+    if _submitter.copy is None or not _submitter.modules or not _submitter.path:
+        return ""
+    root, shared = _submitter.copy
+    name = shared.modules.get(os.fsencode(file.removeprefix(f"{_submitter.path[0]}/")))
+    return f"{root}/{os.fsdecode(name)}" if name else ""
+
+
+def shared_root() -> SharedRoot | None:
+    """Return the current ``RuntimeEnv.shared``."""
+    return None if _submitter.runtime is None else _submitter.runtime.shared
 
 
 def submitted_source(file: str) -> bytes:

@@ -192,6 +192,12 @@ class PortInUse(ConfigError):
     code = "port_in_use"
 
 
+class DirectoryError(RaftdError):
+    """A call's files cannot be shared or written: they are unshared or too large, or its changes conflict."""
+
+    code = "directory_error"
+
+
 class NotFound(RaftdError):
     """The task, job, node or blob does not exist."""
 

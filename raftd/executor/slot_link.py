@@ -35,7 +35,14 @@ from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, AttemptOutput
 from raftd.slot.protocol.attempt_queue import QueueWriter
 from raftd.slot.protocol.channel import Decoder, encode
-from raftd.slot.protocol.frames import KILLED_CHILDREN, BlobResponse, Frame, OutputPipes, StoreBlob
+from raftd.slot.protocol.frames import (
+    KILLED_CHILDREN,
+    LOST_FILES,
+    BlobResponse,
+    Frame,
+    OutputPipes,
+    StoreBlob,
+)
 from raftd.slot.system import fds, proc_table
 from raftd.spec.limits import STDOUT_RESULT_BYTES
 from raftd.spec.records import BlobRef
@@ -60,6 +67,10 @@ class LinkHandler(Protocol):
 
     def on_corrupt_frame(self, link: SlotLink) -> None:
         """Replace a slot whose frames cannot be decoded, for example because a process died while sending one."""
+        ...
+
+    def on_files_lost(self, submitter_id: str, names: str) -> None:
+        """Record that an idle interpreter has exited with unreported changes to these files."""
         ...
 
     def on_children_killed(self, submitter_id: str, names: str) -> None:
@@ -335,10 +346,18 @@ class _OutputPipe:
             elif self.pipes is None:
                 text = data[:2000].decode("utf-8", "replace").rstrip()
                 log.warning("slot %d (pid %d): %s", self._link.slot, self._link.pid, text)
-            elif names := data.partition(KILLED_CHILDREN)[2].partition(b"\n")[0]:
-                self._handler.on_children_killed(
-                    self.pipes.submitter_id, names[:2000].decode(errors="replace")
-                )
+            else:
+                self._report_losses(self.pipes.submitter_id, data)
+
+    def _report_losses(self, submitter_id: str, data: bytes) -> None:
+        """Pass on what an idle interpreter has announced as it exited."""
+        handler = self._handler
+        for mark, record in (
+            (KILLED_CHILDREN, handler.on_children_killed),
+            (LOST_FILES, handler.on_files_lost),
+        ):
+            if names := data.partition(mark)[2].partition(b"\n")[0]:
+                record(submitter_id, names[:2000].decode(errors="replace"))
 
 
 # --- results and blobs -----------------------------------------------------------------------------------------------

@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 
 TASK_DIR = "./"
 
+UNPACKED_INPUTS = ".inputs"
+"""Where a function task's input directories are extracted, in its private directory."""
+
 
 def check_name(name: str) -> str:
     """Validate and return a file or directory name, which must be relative and must not contain ``..``.

@@ -134,6 +134,10 @@ class SpaceClaim:
             self.size_bytes += self._round_up(size_bytes)
             self._file_bytes += self._round_up(size_bytes)
 
+    def add_size(self, size_bytes: int) -> None:
+        """Include a file that will be written."""
+        self.size_bytes += self._round_up(size_bytes)
+
     def acquire(self) -> None:
         """Allocate the space. Give up as soon as the rest does not fit, which lets a concurrent claimant finish."""
         if self._file_bytes > SMALL_INPUT_BYTES and supports_reflinks(self._directory):

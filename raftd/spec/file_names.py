@@ -23,6 +23,9 @@ MAP_INPUT = "blob:map-"
 RUNTIME_ENV = "blob:runtime_env"
 """The encrypted blob that holds the submitter's runtime environment (``raftd.environment.runtime_env``)."""
 
+LAYER_PREFIX = "blob:layer-"
+"""The prefix of the blobs that hold a call's shared directory (``raftd.calls.sharing.layers``)."""
+
 PRIVATE_CWD = "private"
 """The ``cwd`` value that runs a task in a private temporary directory."""
 
@@ -31,9 +34,6 @@ INDEX_SEPARATOR = "//"
 # Compiled lazily, because every raftctl command imports this module.
 _SURROGATE = "[\udc80-\udcff]"
 _ESCAPED = "\0([\x80-\xff])"
-
-FILES_GUIDE = 'see "Functions that read and write files" in the Python guide'
-"""Ends the hints about calls that lack their program's files."""
 
 
 def name_for_index(index: int, name: str) -> str:

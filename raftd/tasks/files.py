@@ -17,7 +17,7 @@ from raftd.base.replacing import make_temp_path
 from raftd.errors import InvalidArguments
 from raftd.files.archive_search import find_matches
 from raftd.files.extraction import hash_entries, ignore_size, unpack, unpack_to
-from raftd.files.names import TASK_DIR, check_name, check_pattern
+from raftd.files.names import TASK_DIR, UNPACKED_INPUTS, check_name, check_pattern
 from raftd.files.output_search import find_outputs, list_outputs, scan_baseline
 from raftd.files.packing import INPUT_DIGEST_HEADER, effective_mode, pack
 from raftd.files.staging import SpaceClaim, clone, copy_stream, has_space
@@ -117,7 +117,7 @@ class TaskFiles(Mapping[str, Path]):
         if not full_name.endswith("/"):
             return self._fetch(digest)
         if digest not in self._unpacked:
-            directory = self._workdir() / ".inputs" / digest
+            directory = self._workdir() / UNPACKED_INPUTS / digest
             with reading_input(), SpaceClaim(self._workdir()) as claim:
                 claim.add(archive := self._fetch(digest), is_archive=True)
                 claim.acquire()
@@ -140,7 +140,7 @@ class TaskFiles(Mapping[str, Path]):
         """The files that upstream patterns match inside archives, for a task whose inputs are not copied."""
         if not self._layout.searches:
             return {}
-        directory = self._workdir() / ".inputs" / "matches"
+        directory = self._workdir() / UNPACKED_INPUTS / "matches"
         directory.mkdir(parents=True, exist_ok=True)
         with reading_input():
             return {name: directory / name for name in self._extract_matches(directory) if name[-1] != "/"}
@@ -326,6 +326,11 @@ class TaskFiles(Mapping[str, Path]):
             self._store(archive, name, self._put_temporary)
         finally:
             archive.unlink(missing_ok=True)
+
+    def _add_archive(self, archive: Path) -> tuple[str, int]:
+        """Add a temporary archive of the working directory, which may be moved. Return its digest and size."""
+        self._store(archive, TASK_DIR, self._put_temporary)
+        return self._outputs[TASK_DIR][:2]
 
     def _store(self, source: Path, name: str, put: Callable[[Path], str]) -> None:
         status = source.stat()

@@ -17,8 +17,6 @@ from tests.support.process_cluster import ProcessCluster, plain_cluster
 from tests.support.sdk_programs import remote_environment
 from tests.support.waiting import wait_until
 
-FILES_SECTION = "Functions that read and write files"
-
 Runner = Callable[..., subprocess.CompletedProcess[str]]
 
 PRELUDE = """
@@ -602,15 +600,3 @@ def test_unread_failures_warn_once(run: Runner, calls: str) -> None:
 )
 def test_read_failures_do_not_warn(run: Runner, read: str) -> None:
     run(f"with Pool() as pool: {read}")
-
-
-def test_unread_missing_files_lead_to_the_guide(run: Runner) -> None:
-    program = """
-        with raftctl.RaftExecutor() as executor:
-            executor.map(Path.read_text, [Path("main.py")] * 3)
-        print(raises(raftctl.InvalidRequest, lambda: Pool(files=["images"])).hint)
-    """
-    result = run(program, is_quiet=False, is_remote=True)
-    assert "3 calls" in result.stderr
-    assert f'"{FILES_SECTION}"' in result.stderr
-    assert f'"{FILES_SECTION}"' in result.stdout

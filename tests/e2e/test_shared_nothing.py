@@ -126,16 +126,15 @@ def test_background_job_is_collected_by_another_program(farm: SharedNothingClust
     farm.run_python(collect)
 
 
-def test_background_job_names_a_file_that_it_wrote_beside_its_code(farm: SharedNothingCluster) -> None:
+def test_background_job_keeps_a_file_that_it_wrote_beside_its_code(farm: SharedNothingCluster) -> None:
     program = """
         from app.model import save
         from raftctl import Client
         with Client() as client:
             [task] = client.wait([client.enqueue(save, "report.txt")])
-            assert task.last_attempt.undeclared_files_deleted
-            print(task.task_id)
+            print(*task.output_files)
     """
-    assert "app/report.txt" in farm.client.run(f"raftctl logs {farm.run_python(program)}")
+    assert farm.run_python(program) == "app/report.txt"
 
 
 def test_joblib_copies_arrays_and_rejects_writable_memmaps(farm: SharedNothingCluster) -> None:

@@ -49,7 +49,6 @@ FOREIGN_MESSAGES = {
     "raftctl/calls/serialization/pickling.py": "multiprocessing",
     "raftd/calls/execution.py": "pickle",
     "raftd/calls/pickling/pickles.py": "multiprocessing",
-    "raftd/calls/reporting/missing_files.py": "NumPy",
     "raftd/render/tile.py": "Mitsuba",
 }
 """Modules that parse another library's message, because no error code is available."""

@@ -39,7 +39,6 @@ from raftctl.client.process.exit import register_exit_hook
 from raftctl.client.stream.outages import UNREACHABLE_TIMEOUT_S
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors import Unavailable
-from raftd.spec.file_names import FILES_GUIDE
 
 if TYPE_CHECKING:
     from multiprocessing.pool import IMapIterator
@@ -140,7 +139,9 @@ class Pool(cpython.BasePool):
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         if options.get("outputs"):  # no result has a task id to download them from
-            raise TypeError(f"a pool cannot return output files; try: return their bytes; {FILES_GUIDE}")
+            raise TypeError(
+                "a pool cannot return output files; try: omit outputs=, since a call's files come home"
+            )
         initargs = tuple(initargs)
         if initializer is not None and any(map(_is_queue, initargs)):
             warnings.warn(_QUEUE_WARNING, stacklevel=2)

@@ -24,12 +24,12 @@ from typing import Any
 
 from raftctl.backends.dask.dask_nodes import STORE_FUNCTIONS, Graph, is_from, resolve
 from raftd.base.paths import exists
+from raftd.calls.sharing.entries import PROBE_PREFIX
 from raftd.errors import NotFound
 
 log = logging.getLogger(__name__)  # not `warnings`: a filter could raise after the old data is gone
 
 _FUSED_TASK = "dask._task_spec._execute_subgraph"  # its inner tasks are recorded instead
-_MARKER_PREFIX = ".raftctl-"
 _ZARR_METADATA_NAMES = ("zarr.json", ".zarray")  # of formats 3 and 2
 _ZARR_WRAPPER_MODULES = ("xarray.backends.", "xarray.coding.", "xarray.core.indexing")
 
@@ -93,7 +93,7 @@ class GraphPaths(ExitStack):
         location = os.path.abspath(directory if os.path.isdir(directory) else os.path.expanduser(directory))
         if not os.access(location, os.W_OK):
             return None
-        name = _MARKER_PREFIX + uuid.uuid4().hex
+        name = PROBE_PREFIX + uuid.uuid4().hex
         self.callback(_remove_marker, os.path.join(location, name))  # first, in case of Ctrl-C
         os.mkdir(os.path.join(location, name))  # `read_csv("out/*")` would read an empty file
         return os.path.join(directory, name)

@@ -16,6 +16,9 @@ from raftctl.calls.capture.main_module import MAIN_TRACKER, dump_decimal_context
 from raftctl.calls.capture.modules import MODULE_TRACKER
 from raftctl.calls.capture.setup import InterpreterSetup, shared_setup
 from raftctl.calls.serialization.pickling import References
+from raftctl.calls.sharing.directory import SharedDirectory
+from raftctl.calls.sharing.lookup import find_directory
+from raftctl.calls.sharing.options import ShareOptions
 from raftctl.client.environment.process_limits import process_limits
 from raftctl.client.environment.runtime_env import (
     EnvOptions,
@@ -28,6 +31,7 @@ from raftctl.client.environment.runtime_env import (
     reject_during_setup,
     validate_cwd,
 )
+from raftctl.client.process.edition import current_edition
 from raftctl.client.process.identity import current_submitter_id, submitter_id_for
 from raftctl.client.submission import Submission
 from raftd.environment.runtime_env import NO_DECIMAL_CONTEXT, MainProgram, RuntimeEnv
@@ -95,6 +99,7 @@ class CallEnvPacker(RuntimeEnvPacker):
     Args:
         is_executor: whether the calls are those of an executor or joblib, rather than a client.
         setup: the executor's interpreter setup; None if the calls use the program's shared interpreters.
+        sharing: None if the calls have no client to write their files.
     """
 
     def __init__(
@@ -105,10 +110,12 @@ class CallEnvPacker(RuntimeEnvPacker):
         *,
         is_executor: bool = False,
         setup: InterpreterSetup | None = None,
+        sharing: ShareOptions | None = None,
     ) -> None:
         super().__init__(state_dir, cluster, options, by_kind={"python": CallEnvPacker})
-        self._is_executor = is_executor
+        self.is_executor = is_executor
         self._setup = setup
+        self.sharing = sharing
         self._decimal_context = NO_DECIMAL_CONTEXT
         self._encoded = PackedEnv()  # `_packed` without the variables of `_with_state`
 
@@ -152,19 +159,27 @@ class CallEnvPacker(RuntimeEnvPacker):
             return submitter_id_for((env, patterns, cwd, owner))
         if entered()[1] is not None and not self.is_local:  # it does not inherit its parent's variables
             return with_variant(current_submitter_id(), "nested")
+        if self.sharing is None and not self.is_local:  # the others' modules refer to a private copy
+            return with_variant(current_submitter_id(), "unshared")
         return current_submitter_id()
 
     def with_options(self, **changes: Any) -> CallEnvPacker:
-        """Return a copy with other `EnvOptions`, such as `cwd` or `env`.
+        """Return a copy with other `EnvOptions`, such as `cwd` or `env`, or with other `sharing`.
 
         Raises:
             InvalidRequest: the directory does not exist, or an environment variable is invalid.
         """
+        sharing = changes.pop("sharing", self.sharing)
         options = replace(
             self._options, **{name: normalize_option(name, value) for name, value in changes.items()}
         )
         variant = CallEnvPacker(
-            self._state_dir, self._cluster, options, is_executor=self._is_executor, setup=self._setup
+            self._state_dir,
+            self._cluster,
+            options,
+            is_executor=self.is_executor,
+            setup=self._setup,
+            sharing=sharing,
         )
         variant._add_directory(RuntimeEnv())  # raises InvalidRequest if the directory does not exist
         return variant
@@ -172,13 +187,13 @@ class CallEnvPacker(RuntimeEnvPacker):
     def for_executor(self, setup: InterpreterSetup | None) -> CallEnvPacker:
         """Return a copy for an executor. Without `setup`, it shares the processes of the program's clients."""
         return CallEnvPacker(
-            self._state_dir, self._cluster, self._options, is_executor=True, setup=setup
+            self._state_dir, self._cluster, self._options, is_executor=True, setup=setup, sharing=self.sharing
         ).with_options()
 
     @cached_property
     def without_forwarding(self) -> CallEnvPacker:
-        """The packer for calls whose output stays on the nodes."""
-        return self.with_options(forward_output=False)
+        """The packer for calls whose output and files stay in the cluster."""
+        return self.with_options(forward_output=False, sharing=None)
 
     def pack(self, references: References | None = None) -> PackedEnv:
         """Serialize the current runtime environment. The result is the same object as long as nothing changes.
@@ -200,7 +215,7 @@ class CallEnvPacker(RuntimeEnvPacker):
                     environ, inherited_patterns(options.inherit_env, inherit_all=self.is_local)
                 )
                 # As in a process pool, an object that no call names must not cost an open executor its processes.
-                setup.update(references or {}, checks_imports=not self._is_executor)
+                setup.update(references or {}, checks_imports=not self.is_executor)
             return self._refresh(setup, environ)
 
     def extend(self, env: PackedEnv, references: References) -> PackedEnv:
@@ -257,7 +272,10 @@ class CallEnvPacker(RuntimeEnvPacker):
                 from raftd.calls.reporting import package_versions
 
                 spec.packages = package_versions.imported()
-            self._encoded = _with_blobs(self._encode(spec, modules), spec, setup)
+            directory = self._share_directory(spec, cwd)
+            self._encoded = replace(
+                _with_blobs(self._encode(spec, modules), spec, setup), directory=directory
+            )
             self._packed = _with_state(self._encoded, setup)
             # Update the key last, so that a failure above cannot make a stale value look current.
             self._cache_key = cache_key
@@ -267,6 +285,16 @@ class CallEnvPacker(RuntimeEnvPacker):
             )  # the same blob, so a sweep over a global uploads nothing
         return self._packed
 
+    def _share_directory(self, spec: RuntimeEnv, cwd: str) -> SharedDirectory | None:
+        """Describe the directory that the calls run in a copy of, unless all nodes see it. `cwd` may be empty."""
+        sharing = self.sharing
+        if sharing is None or not cwd or (self.is_local and not sharing.project) or not current_edition():
+            return None
+        modules = MODULE_TRACKER.bundled_paths() if spec.modules else {}
+        imports_main = spec.main is not None and bool(spec.main.setup.source)
+        directory, spec.shared = find_directory(sharing, cwd, modules, imports_main=imports_main)
+        return directory
+
     def _select_decimal_context(self, main: MainProgram, setup: InterpreterSetup | None) -> bytes:
         """Return the context for the next call, which is normally this thread's.
 
@@ -275,7 +303,7 @@ class CallEnvPacker(RuntimeEnvPacker):
         """
         if setup is None:
             return main.decimal_context  # another would replace what the initializer has set
-        is_open = self._is_executor and self._cache_key is not None
+        is_open = self.is_executor and self._cache_key is not None
         if is_open and (is_script() or threading.current_thread() is not threading.main_thread()):
             return self._decimal_context
         return dump_decimal_context()

@@ -224,6 +224,10 @@ class ModuleTracker:
         self._archive = (self.version, digest_of(data) if data else "", data)
         return self._archive[1:]
 
+    def bundled_paths(self) -> dict[str, str]:
+        """Return the path of each file in the last result of `modules`."""
+        return {name: str(path) for name, path in self._files.items()}
+
     def _read(self, file: str, module: ModuleType | None = None) -> bytes:
         """Return a file's contents as of the first read, or empty bytes if it is unreadable."""
         if file not in self._contents:

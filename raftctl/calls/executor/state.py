@@ -6,6 +6,7 @@ import concurrent.futures
 import contextlib
 import copy
 import logging
+import math
 import threading
 import time
 import weakref
@@ -39,7 +40,7 @@ from raftctl.calls.submitter import CallSubmitter
 from raftctl.calls.unread_failures import FailureWatcher
 from raftctl.client.process import weak_sets
 from raftctl.client.process.exit import register_exit_hook
-from raftd.errors import RaftdError, Unavailable
+from raftd.errors import DirectoryError, RaftdError, Unavailable
 from raftd.errors.futures import ClusterLost
 from raftd.tasks.context import FINISH_CALLBACKS
 
@@ -74,6 +75,7 @@ class ExecutorState:
         self.thread = blocking.thread
         self.session = blocking.calls
         self.submitter = submitter
+        self.session.driver.files.is_breakable = True
         self._max_in_flight = max_in_flight
         self._on_shut_down = on_shut_down
         self._created_s = time.monotonic()
@@ -95,7 +97,7 @@ class ExecutorState:
     @property
     def _error(self) -> BaseException | None:
         """Why the executor is broken, if it is."""
-        return self.session.driver.lost_error or self._setup_error
+        return self.session.driver.lost_error or self._setup_error or self.session.driver.files.broken_error
 
     def __str__(self) -> str:
         with self._condition:
@@ -265,6 +267,8 @@ class ExecutorState:
                         waits_for_threads=lambda: not (self._interrupted or self._is_terminated),
                     )
                 )
+            except DirectoryError as error:
+                self.session.driver.files.losses.record(error, math.inf)
             except RaftdError as error:
                 # Processes that cannot be reached exit later. Without setup code, they rarely keep files open.
                 is_minor = isinstance(error, Unavailable) and not setup.runs_code

@@ -157,6 +157,8 @@ class ChunkDriver(Future[None]):
                 self._refs[index] = args
             self._outcomes.append(placeholder)
             self.call_count += 1
+            if self._function.directory is not None:
+                self._function.directory.request()
             self._core.pending.append(pickled + encode_item(index))
         if not self._wakeup_pending and (self._timer is None or self._core.is_ready):
             self._wake()
@@ -274,7 +276,16 @@ class ChunkDriver(Future[None]):
             pickled = function.pickled.passed_to(run_single, *rows)
         else:
             pickled = function.pickled.passed_to(run_chunk, rows)
-        self._driver.start(Call(task, function.template, pickled, function.blobs, parent=function.parent))
+        self._driver.start(
+            Call(
+                task,
+                function.template,
+                pickled,
+                function.blobs,
+                parent=function.parent,
+                directory=function.directory,
+            )
+        )
 
     def _retire(
         self, task: Future[Any], rows: Sequence[bytes], outcomes: list[Any], failed_count: int
@@ -385,7 +396,10 @@ def iter_outcomes(task: Future[Any]) -> Iterator[tuple[pb.TaskFinished, bytes]]:
 
 def may_succeed_individually(task: Future[Any]) -> bool:
     """Return whether a failed chunk's calls should run again, one by one."""
-    return not isinstance(peek_error(task), TaskCancelled) and state_of(task).write_error is None
+    return (
+        not isinstance(peek_error(task), TaskCancelled | errors.DirectoryError)
+        and state_of(task).write_error is None
+    )
 
 
 def announce_exceeded_limit(driver: CallDriver, task: Future[Any], call_count: int) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import time
 from collections.abc import Collection, Iterable, Mapping
 
 from raftctl.client.blobs.keepalive import BlobKeepalive
+from raftctl.client.blobs.spooled import BlobData, open_data
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef
 from raftctl.client.routing.sender import Sender
@@ -48,7 +48,7 @@ class CachingBlobStore(BlobStore):
         for digest in digests:
             self._stored_at_s.pop(digest, None)
 
-    async def store(self, blobs: Mapping[str, bytes], arguments: Collection[str] = ()) -> None:
+    async def store(self, blobs: Mapping[str, BlobData], arguments: Collection[str] = ()) -> None:
         """Upload blobs, keyed by digest, skipping those that are cached. Raises like `Blobs.put`.
 
         Args:
@@ -66,12 +66,12 @@ class CachingBlobStore(BlobStore):
     def _on_progress(self) -> None:
         self.last_progress_s = asyncio.get_running_loop().time()
 
-    async def _put_hashed(self, digest: str, data: bytes, *, is_argument: bool) -> None:
+    async def _put_hashed(self, digest: str, data: BlobData, *, is_argument: bool) -> None:
         async with self._semaphore:
             ref = BlobRef(digest, len(data))
-            await self._transfers.put(ref, io.BytesIO(data), self._timeout_s, is_argument=is_argument)
+            await self._transfers.put(ref, open_data(data), self._timeout_s, is_argument=is_argument)
 
-    async def _store_each(self, blobs: Mapping[str, bytes], arguments: Collection[str]) -> None:
+    async def _store_each(self, blobs: Mapping[str, BlobData], arguments: Collection[str]) -> None:
         uploaded = []
         for digest, data in blobs.items():
             while not self.are_stored([digest]):

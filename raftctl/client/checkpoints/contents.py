@@ -20,6 +20,7 @@ from raftd import errors
 from raftd.base.paths import is_file
 from raftd.base.replacing import replacing
 from raftd.files import output_search, trees
+from raftd.files.change_tracking import TRACKERS
 from raftd.files.undeclared_files import FileState
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.checkpoints import BASELINE_FILE, CheckpointContext, ResumePoint
@@ -105,6 +106,8 @@ class Contents:
         return list(self._iter_outputs())
 
     def _iter_outputs(self) -> Iterator[str]:
+        for tracker in TRACKERS if self._context.private_dir else ():
+            yield from tracker.list_changes()
         if self._context.output_dir:
             for name, path in output_search.list_outputs(
                 self._context.outputs, self._root, self._baseline
@@ -197,6 +200,8 @@ class Contents:
             for offset, size_bytes in () if is_redirected else pieces:
                 data = b"".join(read_range(stdout, offset, size_bytes))
                 self._session.restore_stdout(offset, data, is_last=offset == pieces[-1][0])
+        for tracker in TRACKERS:
+            tracker.on_restored()
 
         def refresh(entry: Entry) -> Entry:
             return (

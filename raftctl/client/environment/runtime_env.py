@@ -26,7 +26,6 @@ from typing import Any
 from msgspec import field
 from msgspec.structs import replace
 
-from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
 from raftctl.client.environment.process_limits import process_limits
 from raftctl.client.environment.required_variables import find_required_variables
@@ -35,6 +34,7 @@ from raftctl.client.process.omitted_files import find_omitted
 from raftctl.client.submission import Submission, get_array
 from raftd.base.cron import UTC_NAMES, local_timezone
 from raftd.base.digests import digest_of
+from raftd.base.mounts import is_network_device
 from raftd.environment.runtime_env import RuntimeEnv
 from raftd.environment.setup_status import SETUP
 from raftd.environment.stored_env import encrypt
@@ -67,6 +67,7 @@ class PackedEnv(Record):
         submitter_id: the submitter id; empty for this process's own.
         epoch: see ``Snapshot.epoch``.
         state: the parts of its setup that it was packed from.
+        directory: the ``SharedDirectory`` of Python calls, if any.
     """
 
     env: Mapping[str, str] = field(default_factory=dict)
@@ -75,6 +76,7 @@ class PackedEnv(Record):
     submitter_id: str = ""
     epoch: int = 0
     state: tuple[object, ...] = ()
+    directory: Any = None
 
     def add_to(self, message: pb.Submission) -> None:
         """Add the variables, files and submitter id to a submission message."""

@@ -20,7 +20,7 @@ from raftctl.client.options.value_lists import MAX_LISTED_VALUES, GlobExpander, 
 from raftd.base.durations import MAX_MS, parse_duration_ms
 from raftd.errors import ConfigError, InvalidRequest, OptionTypeError
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.file_names import FILES_GUIDE, from_utf8
+from raftd.spec.file_names import from_utf8
 from raftd.spec.records import Backoff
 from raftd.spec.resources import new_resources
 
@@ -233,7 +233,7 @@ def parse_files(value: object) -> dict[str, str]:
     if any(isinstance(item, os.PathLike) or (isinstance(item, str) and "=" not in item) for item in items):
         raise InvalidRequest(
             "expected blob digests by name, not paths: a function's calls do not get your directory",
-            f"pass each file's bytes as an argument, or use the result of Client.upload_files; {FILES_GUIDE}",
+            "share= for calls, or the result of Client.upload_files",
         )
     return parse_mapping(items if items and _is_list(value) else value)
 

@@ -21,6 +21,7 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 from msgspec import Struct
 
 from raftctl.client import wire
+from raftctl.client.blobs.spooled import BlobData
 from raftctl.client.submit.batches import RequestBudget
 from raftd import errors
 from raftd.base.backoff import ExponentialBackoff
@@ -101,7 +102,7 @@ class AwaitedTask(Protocol):
     def digests(self) -> Iterator[str]:
         """Yield the digests of all input blobs."""
 
-    def input_blobs(self) -> dict[str, bytes]:
+    def input_blobs(self) -> dict[str, BlobData]:
         """Return the contents of all input blobs, by digest."""
 
     def measure(self) -> None:

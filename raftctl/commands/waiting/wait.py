@@ -176,8 +176,6 @@ async def _watch(
         if not is_silent:
             output.show(views.tasks.format_outcome(task))
         warn_oom_kills([task])
-        if warning := views.tasks.format_lost_files(task):
-            output.print_error(f"warning: {warning}")
 
     async def watch_job(job_id: str) -> None:
         async with stream_limit:  # the stream reports only job completion, not individual tasks

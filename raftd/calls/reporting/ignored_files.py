@@ -7,7 +7,6 @@ import sys
 from raftd.environment import setup_status, submitted_code
 from raftd.environment.projects import read_import_hints
 from raftd.spec import git_ignored
-from raftd.spec.file_names import FILES_GUIDE
 from raftd.tasks.failure import safe_str
 
 
@@ -23,7 +22,10 @@ def add_note(error: BaseException) -> bool:
         in_project = read_import_hints(sys.prefix) is not None
         if found := git_ignored.explain_missing_file(text, names, in_project=in_project):
             problem, missing = found
-            explanation = problem, f"{git_ignored.format_paths('git add -f', missing[:1])}; or {FILES_GUIDE}"
+            explanation = (
+                problem,
+                f"{git_ignored.format_paths('git add -f', missing[:1])}; or add it to share=",
+            )
     if explanation is not None:
         # Avoid `add_note`: the class may forbid attribute assignment. A nested call's error may have the note already.
         note, notes = "\ntry: ".join(explanation), vars(error).setdefault("__notes__", [])

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
-from msgspec.structs import replace
-
 from raftd.calls.reporting import call_output, call_warnings
 from raftd.calls.runner import child_oom_kills, failed_jobs
+from raftd.calls.runner.call_files import CallFiles
 from raftd.calls.runner.call_leftovers import CallLeftovers
 from raftd.calls.runner.input_cache import InputCache
-from raftd.calls.runner.undeclared_files import UndeclaredFiles
 from raftd.calls.running_call import RUNNING
 from raftd.calls.state.env_changes import EnvChanges
 from raftd.calls.state.main_program import PROCESS
@@ -37,6 +36,7 @@ from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.task_variables import GLOBALS_VARIABLE
 from raftd.tasks.context import (
     AttemptFailed,
+    TaskContext,
 )
 
 
@@ -51,7 +51,7 @@ class CallRunner(Runner):
         super().__init__(workspace)
         self._inputs = InputCache()
         self._oom_kills = child_oom_kills.ChildOomKillCounter()
-        self._undeclared_files = UndeclaredFiles(workspace.modules_dir, workspace.project_dir)
+        self._files = CallFiles(workspace)
         self._env_changes: EnvChanges | None = None
         self._checked_limits: object = (
             None  # identifies the runtime environment whose time zone was last checked
@@ -72,7 +72,16 @@ class CallRunner(Runner):
         self._inputs.retain(request.files.values())
         self._oom_kills.start()
         self.leftovers = RUNNING.leftovers = CallLeftovers()
-        RUNNING.remote_workdir, RUNNING.outcomes = None, ()
+        RUNNING.outcomes = ()
+        self._files.begin()
+
+    def enter_copy(self, launch: Launch) -> tuple[str, str] | None:
+        """See `Runner.enter_copy`."""
+        return self._files.enter_copy(launch)
+
+    def run(self, invoke: Callable[[], Any], request: RunRequest, context: TaskContext) -> Any:
+        """Also store the files that the call writes."""
+        return self._files.run(invoke, request, context)
 
     def prepare(self, launch: Launch, *, has_temporary_dir: bool) -> None:
         """Also enter the submitter's main program, and compare its packages with this node's."""
@@ -90,8 +99,7 @@ class CallRunner(Runner):
             self._set_variables(launch, runtime)
             self._enter_modules(launch, runtime)
             self._enter_main_program(launch, runtime, runtime.main)
-            if in_project or not runtime.is_local:
-                self._watch_files(launch, runtime, is_temporary=has_temporary_dir)
+            self._files.watch(launch, runtime, is_temporary=has_temporary_dir)
             if not self._has_modules:
                 self._collect_warnings(has_other_packages=in_project or not runtime.path)
                 self._isolate_modules()
@@ -112,16 +120,12 @@ class CallRunner(Runner):
             ReasonCode.SETUP_FAILED if SETUP.error is not None or SETUP.is_broken else ReasonCode.TASK_ERROR
         )
 
-    def annotate(self, report: AttemptReport, request: RunRequest, result: Any, deleted_name: str) -> Any:
-        """Report a chunk's failed calls, lost files, and OOM kills that may have hit child processes."""
+    def annotate(self, report: AttemptReport, request: RunRequest, result: Any) -> Any:
+        """Report a chunk's failed calls, and OOM kills that may have hit child processes."""
         if report.outcome == "succeeded" and not all(outcomes := RUNNING.outcomes):
             report.reason = Reason.of(
                 ReasonCode.SOME_CALLS_FAILED if any(outcomes) else ReasonCode.ALL_CALLS_FAILED
             )
-        has_added_files = bool(report.output_files) and not request.outputs
-        if self._undeclared_files.finish(deleted_name, has_added_files=has_added_files):
-            report.stats = replace(report.stats, undeclared_files_deleted=True)
-            result = result and call_warnings.add_to(result)
         kills = self._oom_kills.finish()
         if (
             kills
@@ -143,7 +147,8 @@ class CallRunner(Runner):
             failed_jobs.wait_for_earlier_jobs(self.leftovers, request.exit_grace_ms / 1000)
             self.has_leftovers = True
             return State.EXITING if is_clean else State.UNUSABLE
-        if not is_reusable:
+        is_undelivered = bool(report.output_files) and report.result == "none"
+        if not is_reusable or self._files.is_dirty or is_undelivered:
             return State.UNUSABLE
         self._task_count += 1
         # A retry must run a failed initializer again.
@@ -154,6 +159,10 @@ class CallRunner(Runner):
     def release(self) -> None:
         """Empty the input cache, so that idle and memory-limited interpreters have none."""
         self._inputs.retain(())
+
+    def list_lost_files(self) -> list[str]:
+        """See `Runner.list_lost_files`."""
+        return self._files.list_unreported()
 
     def announce_exit(self) -> None:
         """Name the threads and processes that end with a job's interpreter."""
@@ -182,14 +191,6 @@ class CallRunner(Runner):
             )
         copy_dir = self._workspace.project_dir or (self._workspace.modules_dir if runtime.modules else None)
         PROCESS.enter(main, copy_dir, variables.get(GLOBALS_VARIABLE, ""))
-
-    def _watch_files(self, launch: Launch, runtime: RuntimeEnv, *, is_temporary: bool) -> None:
-        """Prepare the hints for a call on a remote node or in a project. `is_temporary` describes its directory."""
-        if is_temporary and not runtime.is_local:
-            RUNNING.remote_workdir = self._workspace.link.make_workdir()
-        is_requested = launch.request.outputs or (runtime.cwd_required and not runtime.cwd)
-        node = launch.request.credentials.get("RAFTD_NODE", "")
-        self._undeclared_files.start(node, runtime.modules, watches_workdir=is_temporary and not is_requested)
 
     def _collect_warnings(self, *, has_other_packages: bool) -> None:
         """Forward warnings to the submitter and, unless calls use its own packages, the versions that they import."""

@@ -169,8 +169,7 @@ def _destroys(function: Callable[..., Any], path: Any, args: tuple[Any, ...], kw
     if function.__name__ != "open":
         return True
     mode = args[0] if args else kwargs.get("flags", kwargs.get("mode", ""))
-    if not os.path.isfile(path):  # Lenient: it may be a device, such as /dev/null
+    truncates = mode & os.O_TRUNC if isinstance(mode, int) else "w" in mode
+    if not truncates or not os.path.isfile(path):  # Lenient: it may be a device, such as /dev/null
         return False
-    if isinstance(mode, int):
-        return bool(mode & os.O_TRUNC and os.path.getsize(path))  # lock files are empty
-    return "w" in mode
+    return not isinstance(mode, int) or bool(os.path.getsize(path))  # lock files are empty

@@ -9,7 +9,7 @@ import pickle
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from importlib import import_module
 from importlib.machinery import ModuleSpec
@@ -22,11 +22,12 @@ from msgspec import msgpack
 
 from raftd.base.paths import is_file
 from raftd.calls import cloudpickle
+from raftd.calls.copies.private_copy import current_copy
 from raftd.calls.coroutines import invoke
 from raftd.calls.pickling.module_index import read_variable
 from raftd.calls.pickling.pickles import LAZY_IMPORT_TYPE, is_definition
 from raftd.calls.pickling.variable_pickles import import_advice
-from raftd.calls.reporting import call_warnings, ignored_files, missing_files, missing_packages
+from raftd.calls.reporting import call_warnings, ignored_files, missing_packages
 from raftd.calls.state import library_settings, main_import, unsent_state
 from raftd.calls.state.env_changes import EnvChanges
 from raftd.calls.state.imported_objects import ImportedObjects
@@ -38,7 +39,7 @@ from raftd.environment import cipher, tracebacks
 from raftd.environment.runtime_env import NO_DECIMAL_CONTEXT, MainProgram, Setup
 from raftd.environment.setup_status import SETUP
 from raftd.environment.snapshot import Patch, Place, Snapshot
-from raftd.environment.submitted_code import entered, note_main, submitted_source
+from raftd.environment.submitted_code import entered, find_place, note_main, submitted_source
 from raftd.tasks.context import current_context
 from raftd.tasks.failure import safe_str
 from raftd.tasks.pickled_names import pickled
@@ -106,6 +107,7 @@ class CallProcess:
         if program.file:
             main.__file__ = _find_copy(program.file, directory)
             _record_source(program, previous, main.__file__)
+            main.__file__ = find_place(main.__file__) or main.__file__
             # Lenient: the submitter's script need not be accessible.
             if not program.module and not os.path.exists(main.__file__):
                 # This spec name keeps multiprocessing's "spawn" and "forkserver" from executing the missing script.
@@ -163,7 +165,8 @@ class CallProcess:
             SETUP.is_running = False
 
     def _import_main(self, setup: Setup, cwd: str) -> None:
-        main_import.import_main(self.main, setup)
+        with copy.importing_main() if (copy := current_copy()) else nullcontext():
+            main_import.import_main(self.main, setup)
         SETUP.shared |= {name: value for name, value in vars(self.main).items() if is_definition(value)}
         if setup.snapshot is not None:
             # The submitter has run the same code, so its settings are the newer ones.
@@ -389,7 +392,6 @@ def missing_module(error: BaseException) -> str:
 def add_advice(error: BaseException) -> None:
     """Attach a hint to an exception that probably occurred because the main script has not run here."""
     if not ignored_files.add_note(error):
-        missing_files.add_note(error)
         missing_packages.add_note(error)
     names = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
     cannot_copy = not names.isdisjoint(cloudpickle.CLASS_RECONSTRUCTOR_NAMES)

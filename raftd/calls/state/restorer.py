@@ -17,6 +17,7 @@ from types import ModuleType
 from typing import Any, BinaryIO, NamedTuple
 
 from raftd.calls import cloudpickle
+from raftd.calls.copies.private_copy import current_copy
 from raftd.calls.pickling import pickles, reconstructors
 from raftd.calls.pickling.generators import is_generator
 from raftd.calls.pickling.module_index import UNBOUND, read_variable
@@ -268,7 +269,11 @@ class Restorer:
             return _Loaded(current, cache(lambda: dict(pickler.memo.copy().values())))
         with _open(record) as file:
             unpickler = _Unpickler(file, linked)
-            return _Loaded(unpickler.load(), cache(unpickler.memo.copy))
+            value = unpickler.load()
+        # A path that the import has computed from ``__file__`` also works in native code, unlike the client's.
+        if current is not UNBOUND and (copy := current_copy()) and copy.paths.is_equivalent(value, current):
+            value = current
+        return _Loaded(value, cache(unpickler.memo.copy))
 
     def _compare(self, record: Record, value: object, linked: Sequence[Any]) -> LinkPickler | None:
         """Return the pickler of this process's value, if that equals the record's."""

@@ -14,6 +14,7 @@ from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.model import BlobRecord, Task, TaskState
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Affected, BlobsReleased, Rejection, Reply
+from raftd.scheduler.state.uncollected import list_delivered_files
 from raftd.spec.limits import MAX_RELEASED
 from raftd.spec.records import BlobRef
 
@@ -33,6 +34,7 @@ def release(ctx: ApplyContext, command: Release) -> Reply:
     state, digests, count = ctx.state, list(command.digests), 0
     payloads = []
     for task in filter(_is_releasable, filter(None, map(state.tasks.get, command.task_ids))):
+        digests += [ref.digest for _, ref in list_delivered_files(task)]
         state.release_task(task)
         count += 1
         if isinstance(task.result, BlobRef):

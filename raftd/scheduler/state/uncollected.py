@@ -13,7 +13,7 @@ from typing import Literal
 from raftd.scheduler.state.model import Task, TaskSpec, TaskState
 from raftd.scheduler.state.ordered_keys import OrderedKeys
 from raftd.scheduler.state.sizes import FinishedSizes
-from raftd.spec.file_names import input_files
+from raftd.spec.file_names import LAYER_PREFIX, input_files
 from raftd.spec.records import BlobRef
 from raftd.spec.task_variables import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
 
@@ -55,6 +55,12 @@ def adds_uncollected(spec: TaskSpec) -> bool:
 def _is_unattended(spec: TaskSpec) -> bool:
     """Return whether this is a background job, a schedule or its run, of which a service may create any number."""
     return bool(spec.cron or spec.schedule_id) or (SINGLE_CALL_VARIABLE, BACKGROUND_JOB) in spec.env
+
+
+def list_delivered_files(task: Task) -> list[tuple[str, BlobRef]]:
+    """Return the output that holds a call's changes to its shared directory. Its client releases it once written."""
+    files = [file for file in task.output_files or task.partial_files if file[0] == "./"]
+    return files if files and any(name.startswith(LAYER_PREFIX) for name, _ in task.spec.files) else []
 
 
 def stored_bytes(task: Task) -> int:

@@ -102,6 +102,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         for name, reply in replies.items():
             response.is_joining_threads |= reply.is_joining_threads
             response.killed_children.extend(f"{children} on {name}" for children in reply.killed_children)
+            response.lost_files.extend(reply.lost_files)
         if not any(reply.has_more for reply in replies.values()):
             response.unresponsive.extend(name for name in nodes if name not in replies)
             response.has_more = bool(response.unresponsive)

@@ -91,5 +91,6 @@ class LocalAttemptMixin:
         return pb.StopInterpretersResponse(
             has_more=executor.stop_interpreters(submitter_id, waits_for_threads=request.waits_for_threads),
             killed_children=executor.list_killed_children(submitter_id),
+            lost_files=executor.list_lost_files(submitter_id),
             is_joining_threads=executor.is_joining_threads(submitter_id),
         )

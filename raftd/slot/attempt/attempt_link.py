@@ -189,9 +189,9 @@ class AttemptLink:
         """Return the attempt's private directory."""
         return self._workdir.get_or_create(self.stops.token)
 
-    def clean_workdir(self) -> str:
-        """Discard the attempt's private directory and ``checkpoint_dir``. See ``WorkDir.clean`` for the result."""
+    def clean_workdir(self) -> None:
+        """Discard the attempt's private directory and ``checkpoint_dir``."""
         self.has_used_checkpoint = os.access(self.checkpoint_dir, os.F_OK)
         if self.has_used_checkpoint:
             remove_tree(Path(os.fsdecode(self.checkpoint_dir)))
-        return self._workdir.clean()
+        self._workdir.clean()

@@ -37,17 +37,12 @@ def make_run_dir(work_dir: Path, supervisor_pid: int, serial: int) -> Path:
 
 def visible_files(directory: Path) -> Iterator[str]:
     """Yield file paths recursively, skipping hidden entries and ``__pycache__``."""
-    return (file for _, files in walk_visible(directory) for file in files)
-
-
-def walk_visible(directory: Path) -> Iterator[tuple[str, list[str]]]:
-    """Like `visible_files`, but yield each directory with its files."""
     pending = [os.fspath(directory)]
     while pending:  # a full `os.walk` would exceed the recursion limit in a deep tree, before Python 3.12
         for parent, directories, files in islice(os.walk(pending.pop()), 1):
             paths = (os.path.join(parent, name) for name in directories if not name.startswith(_HIDDEN))
             pending += filterfalse(os.path.islink, paths)  # Lenient: like `os.walk`, skip what is unreadable.
-            yield parent, [os.path.join(parent, name) for name in files if not name.startswith(".")]
+            yield from (os.path.join(parent, name) for name in files if not name.startswith("."))
 
 
 def remove_run_dir(run_dir: Path) -> None:
@@ -116,16 +111,13 @@ class WorkDir:
         self._used = True
         return self._path
 
-    def clean(self) -> str:
-        """Remove the directory if the attempt modified it. Return the name of a visible file that it held, or ""."""
-        name = ""
+    def clean(self) -> None:
+        """Remove the directory if the attempt modified it."""
         if self._path is not None and self._used and not self._keep:
             self._used = False
             if not self._is_unchanged(self._path):
-                name = next(visible_files(self._path), "").removeprefix(f"{self._path}/")
                 remove_tree(self._path)
                 self._path = None
-        return name
 
     def _is_unchanged(self, path: Path) -> bool:
         try:

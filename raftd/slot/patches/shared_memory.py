@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from raftd.base.boot import read_boot_id
+from raftd.base.paths import is_dir
+from raftd.base.tree_removal import remove_tree
 
 _SHM = "/dev/shm/"
 
@@ -64,6 +66,13 @@ class SharedMemoryTracker:
                 marker.unlink(missing_ok=True)
 
 
+def make_tracked_directory(tmp_dir: Path) -> str:
+    """Create a directory in shared memory that `remove_leaked` deletes. Raises ``OSError``."""
+    os.mkdir(path := f"{_SHM}raftd-{os.urandom(8).hex()}", 0o700)
+    (tmp_dir / f"{_file_id(path)}.{os.path.basename(path)}.shm").touch()
+    return path
+
+
 def _send_to_tracker(tracker: Any, command: str, name: str, kind: str) -> None:
     """Hide shared memory from the ``multiprocessing`` resource tracker.
 
@@ -92,4 +101,4 @@ def remove_leaked(tmp_dirs: Iterable[Path]) -> None:
             leaked = {path for path in leaked if f" {path}\n" not in mappings}
     for path in leaked:
         with suppress(OSError):  # removed concurrently
-            os.unlink(path)
+            (remove_tree if is_dir(path) else os.unlink)(Path(path))

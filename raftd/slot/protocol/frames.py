@@ -72,7 +72,7 @@ class RunRequest(Frame, tag=1):
         held_dir: where to link them until raftd has no more to store; see ``OutputsHeld``. Empty to only upload them.
         inline_output_bytes: outputs of up to this total size travel in the report.
         resume_from: the task's checkpoint, if any.
-        keeps_partial_files, keeps_undeclared_files, layout, edition: as in ``Assignment``.
+        is_last_attempt, keeps_partial_files, keeps_undeclared_files, layout, edition: as in ``Assignment``.
     """
 
     task_id: int
@@ -111,6 +111,7 @@ class RunRequest(Frame, tag=1):
     inline_output_bytes: int = 0
     resume_from: ResumePoint | None = None
     keeps_partial_files: bool = False
+    is_last_attempt: bool = False
     edition: Edition = Edition.V1
     layout: FileLayout | None = None
     keeps_undeclared_files: bool = False
@@ -295,6 +296,9 @@ WAITING_FOR_PIPE = b"raftd: the program has exited; waiting for the readers of i
 
 KILLED_CHILDREN = b"raftd: the grace period is over; killing these child processes: "
 """Starts a line on an exiting interpreter's stderr. It cannot send a frame, since another may be using the socket."""
+
+LOST_FILES = b"raftd: these files changed after the last call, and are lost: "
+"""Likewise."""
 
 Outcome: TypeAlias = Literal["succeeded", "failed", "stopped", "not_started"]
 """An attempt's outcome as the slot sees it. ``stopped`` means that a stop request arrived while it was running."""

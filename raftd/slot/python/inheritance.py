@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 from raftd.slot.attempt.launch import Launch, set_limits
@@ -32,7 +33,9 @@ class Inheritance:
             set_limits(launch.limits())
             self._applied_rlimits = launch.runtime.limits
 
-    def enter_directory(self, kind: TaskKind, launch: Launch) -> bool:
+    def enter_directory(
+        self, kind: TaskKind, launch: Launch, enter_copy: Callable[[Launch], tuple[str, str] | None]
+    ) -> bool:
         """Change to the attempt's working directory, and allow checkpoints there. Return whether it is temporary."""
         request, link = launch.request, self._workspace.link
         # A task with output files runs in a private directory, so that it cannot return the submitter's own files. With
@@ -41,11 +44,16 @@ class Inheritance:
         is_private = is_project or bool(request.outputs)
         directory = None if is_private else launch.directory()
         # Not restored after the attempt: lingering threads may still open relative paths.
-        workdir = link.make_workdir() if not directory and (kind.workdir or is_private) else None
-        os.chdir(directory or workdir or self._workspace.tmp_dir)
-        may_be_shared = is_project or (launch.has_directory and not request.outputs)  # if only elsewhere
-        private_dir = None if may_be_shared else workdir
-        launch.allow_checkpoints(link.checkpoint_dir, private_dir, private_dir, is_project_call=is_project)
+        if not directory and (copy := enter_copy(launch)) is not None:
+            os.chdir(copy[1])
+            private_dir: Path | None = Path(copy[0])
+            output_dir = None
+        else:
+            workdir = link.make_workdir() if not directory and (kind.workdir or is_private) else None
+            os.chdir(directory or workdir or self._workspace.tmp_dir)
+            may_be_shared = is_project or (launch.has_directory and not request.outputs)  # if only elsewhere
+            private_dir = output_dir = None if may_be_shared else workdir
+        launch.allow_checkpoints(link.checkpoint_dir, private_dir, output_dir, is_project_call=is_project)
         if request.resume_from is not None:
             link.check_restore_space(request.resume_from)
         return directory is None

@@ -16,7 +16,7 @@ from contextlib import suppress
 from operator import attrgetter
 from subprocess import Popen
 
-from raftd.slot.protocol.frames import KILLED_CHILDREN
+from raftd.slot.protocol.frames import KILLED_CHILDREN, LOST_FILES
 from raftd.slot.system import conventions, killing, proc_table, syscalls
 from raftd.slot.system.stdio import stderr_backup
 
@@ -161,11 +161,14 @@ def _let_children_finish(deadline_s: float, warn: Warn) -> None:
         os.write(stderr_backup().fd, KILLED_CHILDREN + f"{names}\n".encode(errors="replace"))
 
 
-def final_cleanup(children_deadline_s: float | None, warn: Warn) -> None:
+def final_cleanup(
+    children_deadline_s: float | None, warn: Warn, list_lost_files: Callable[[], list[str]] = list
+) -> None:
     """Run after the tasks' atexit handlers: flush their writes and kill any remaining descendants.
 
     Args:
         children_deadline_s: the ``time.monotonic`` until which they may finish, or None to kill them immediately.
+        list_lost_files: returns the files whose changes end with this process.
     """
     _flush_files()
     if children_deadline_s is not None and proc_table.child_pids():
@@ -176,6 +179,8 @@ def final_cleanup(children_deadline_s: float | None, warn: Warn) -> None:
     ):
         denied |= killing.send_signal(survivors, signal.SIGKILL)
         time.sleep(killing.EXIT_POLL_S)
+    if names := list_lost_files():
+        os.write(stderr_backup().fd, LOST_FILES + f"{', '.join(map(ascii, names[:10]))}\n".encode())
 
 
 def _flush_files() -> None:

@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 import traceback
+from functools import partial
 from typing import Any
 
 from raftd.slot.attempt.launch import Launch
@@ -112,8 +113,7 @@ class Invoker:
                     context.files._record_baseline(request.outputs, context.workdir)
                 self._link.stops.enable_interrupts()
                 self._link.in_setup = False
-                result = kind.run(context, request.args)
-                run_finish_callbacks(has_returned=True)
+                result = self._runner.run(partial(_call, kind, request, context), request, context)
                 if request.outputs:
                     self._link.outputs.store(request, context)
                 report.output_files = context._output_files
@@ -135,6 +135,8 @@ class Invoker:
         except BaseException as error:  # including SystemExit, which must not exit the interpreter
             missing_module = self._record_failure(report, error)
             result = error.result if isinstance(error, AttemptFailed) else b""
+            if result and request.is_last_attempt and not request.outputs:
+                report.output_files = context._output_files
         else:
             report.outcome = "succeeded"
         is_clean = self._finalize_report(report, kind.result, request, result)
@@ -169,7 +171,7 @@ class Invoker:
         node_env, token_path = workspace.environment.original, workspace.token_file.path
         launch = Launch(request, context, node_env, workspace.threads, token_path)
         self._inheritance.apply_limits(launch)
-        has_temporary_dir = self._inheritance.enter_directory(kind, launch)
+        has_temporary_dir = self._inheritance.enter_directory(kind, launch, self._runner.enter_copy)
         self._inheritance.adjust_variables(launch)
         self._runner.prepare(launch, has_temporary_dir=has_temporary_dir)
 
@@ -196,10 +198,10 @@ class Invoker:
         is_clean = False
         try:
             is_clean = self._clean_up()
-            # Partial files are still needed; see `_finish_files`.
-            deleted_name = "" if request.keeps_partial_files else self._link.clean_workdir()
+            if not request.keeps_partial_files:  # otherwise they are still needed; see `_finish_files`
+                self._link.clean_workdir()
             is_stopped = self._link.stops.stopped  # a stop during `annotate` must not discard the result
-            result = self._runner.annotate(report, request, result, deleted_name)
+            result = self._runner.annotate(report, request, result)
             if is_stopped:
                 report.outcome = "stopped"
                 for callback in STOP_CALLBACKS:
@@ -222,6 +224,12 @@ class Invoker:
         self._link.stops.install_sigterm_handler()
         self._link.stops.poll_stop()
         return are_descriptors_intact()
+
+
+def _call(kind: TaskKind, request: RunRequest, context: TaskContext) -> Any:
+    result = kind.run(context, request.args)
+    run_finish_callbacks(has_returned=True)
+    return result
 
 
 def _exit_if_forked(parent_pid: int) -> None:

@@ -8,6 +8,7 @@ import math
 import os
 import sys
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -34,6 +35,7 @@ from raftd.slot.system import proc_table
 from raftd.spec.reasons import ReasonCode
 from raftd.tasks.context import (
     AttemptFailed,
+    TaskContext,
 )
 from raftd.tasks.kind_traits import traits_of
 
@@ -82,7 +84,7 @@ class Workspace:
 class Runner:
     """Prepares and finishes a plain kind's attempts. ``raftd.tasks.kind_traits`` names the subclass of any other kind.
 
-    An attempt calls `begin`, `prepare`, `describe_failure` if it raises, `annotate` and `finish`.
+    An attempt calls `begin`, `enter_copy`, `prepare`, `run`, `describe_failure` if it raises, `annotate` and `finish`.
 
     Attributes:
         leftovers: those of the current attempt.
@@ -103,6 +105,14 @@ class Runner:
         """Note what exists before an attempt."""
         self.leftovers = LeftoverTracker()
 
+    def enter_copy(self, launch: Launch) -> tuple[str, str] | None:
+        """Update a copy of the submitter's directory, if the task has one. Return its root and working directory."""
+        return None
+
+    def run(self, invoke: Callable[[], Any], request: RunRequest, context: TaskContext) -> Any:
+        """Return the result of `invoke`, which runs the task."""
+        return invoke()
+
     def prepare(self, launch: Launch, *, has_temporary_dir: bool) -> None:
         """Apply the submitter's environment variables and modules, in the attempt's working directory."""
         env = launch.env_in(os.getcwd())
@@ -119,8 +129,8 @@ class Runner:
             traceback.print_exception(type(error), error, trace.tb_next if trace else None)
         return ReasonCode.TASK_ERROR
 
-    def annotate(self, report: AttemptReport, request: RunRequest, result: Any, deleted_name: str) -> Any:
-        """Add warnings to a report, and return the result with them. `deleted_name` comes from ``WorkDir.clean``."""
+    def annotate(self, report: AttemptReport, request: RunRequest, result: Any) -> Any:
+        """Add warnings to a report, and return the result with them."""
         return result
 
     def finish(
@@ -136,6 +146,10 @@ class Runner:
 
     def release(self) -> None:
         """Free what only the interpreter that holds the slot's queue may keep."""
+
+    def list_lost_files(self) -> list[str]:
+        """Return the files whose changes nobody receives, because they were made after the last attempt."""
+        return []
 
     def announce_exit(self) -> None:
         """Tell the user what ends with this process, before the attempt's report."""

@@ -130,8 +130,8 @@ MUTANTS = (
         (
             Edit(
                 "raftctl/calls/maps/chunks.py",
-                "not isinstance(peek_error(task), TaskCancelled) and ",
-                "",
+                "TaskCancelled | errors.DirectoryError",
+                "errors.DirectoryError",
             ),
         ),
         checks=(TESTS,),

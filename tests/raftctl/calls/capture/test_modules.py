@@ -172,7 +172,7 @@ def test_calls_share_runtime_env_blobs(
         [files] = {frozenset(task.files.items()) for task in cluster.tasks.values()}
         assert {digest for _, digest in files} == cluster.blobs.keys()
         assert len(files) == 2  # the environment and the local modules
-        assert cluster.rpc_count("BlobPut") == 2
+        assert cluster.rpc_count("BlobPut") == 3  # the environment, the modules and the directory
 
         # A call with other variables and a project gets its own environment.
         monkeypatch.setenv("TZ", "CET")

@@ -19,13 +19,13 @@ from typing import Any
 import pytest
 
 from raftctl.api.sync_client import Client
-from raftctl.base.mounts import file_system_type, is_network_device
 from raftctl.calls.capture.call_env import CallEnvPacker
 from raftctl.client.environment import runtime_env as runtime_env_module
 from raftctl.client.environment.runtime_env import RuntimeEnvPacker
 from raftctl.client.models import Accepted
 from raftctl.client.submission import Submission
 from raftd import __version__
+from raftd.base.mounts import file_system_type, is_network_device
 from raftd.environment.runtime_env import RuntimeEnv
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
@@ -291,7 +291,7 @@ def test_implicit_cwd_is_sent_only_on_network_file_system(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TZ", "UTC")  # keeps the runtime environment non-empty
 
-    monkeypatch.setattr("raftctl.base.mounts._NETWORK_FILE_SYSTEMS", ())
+    monkeypatch.setattr("raftd.base.mounts._NETWORK_FILE_SYSTEMS", ())
     on_local_disk = capture_env()
     assert on_local_disk is not None
     assert on_local_disk.cwd == ""
@@ -299,7 +299,7 @@ def test_implicit_cwd_is_sent_only_on_network_file_system(
     assert on_local_disk.cwd_required is False
 
     # Declare the temporary directory's file system a network file system.
-    monkeypatch.setattr("raftctl.base.mounts._NETWORK_FILE_SYSTEMS", (fs_type,))
+    monkeypatch.setattr("raftd.base.mounts._NETWORK_FILE_SYSTEMS", (fs_type,))
     on_network = capture_env()
     assert on_network is not None
     assert on_network.cwd == str(tmp_path)

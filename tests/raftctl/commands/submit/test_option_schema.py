@@ -311,6 +311,8 @@ def test_executor_options_match_the_schema(client: Client) -> None:
         "project_groups",
         "send_modules",
         "forward_output",
+        "share",
+        "share_limit",
     }
 
     client.submit(Submission("noop", name="train:v2"))  # for the `after` example

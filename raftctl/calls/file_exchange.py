@@ -1,0 +1,241 @@
+"""Gives calls a snapshot of their directory before they are sent, and writes their changes before they complete."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import io
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Coroutine
+from functools import partial
+from typing import Any, BinaryIO, Protocol, TypeVar
+
+from raftctl.base.hints import prog
+from raftctl.base.temp_files import open_temp_file, temp_dir_errors
+from raftctl.calls.call import Call
+from raftctl.calls.completer import WorkerThread
+from raftctl.calls.futures import state_of
+from raftctl.calls.sharing.directory import MEMORY_BYTES, SharedDirectory, Snapshot
+from raftctl.calls.sharing.installer import Installer
+from raftctl.calls.sharing.messages import describe_misuse, show_upload
+from raftctl.calls.unretrieved import UnretrievedErrors
+from raftctl.client.blobs.cache import CachingBlobStore
+from raftctl.client.blobs.spooled import SpooledBlob
+from raftctl.client.models import BlobRef
+from raftctl.client.stream.core import Stage
+from raftctl.client.stream.task_stream import TaskStream
+from raftd.calls.sharing.changes import Report, split_report
+from raftd.errors import DirectoryError, RaftdError
+from raftd.errors.futures import UnsharedFile
+from raftd.pb import scheduler_pb2 as pb
+
+T = TypeVar("T")
+
+MAX_DOWNLOADS = 4
+"""Each may take a temporary file until it is installed."""
+
+ORDER_TIMEOUT_S = 30.0
+"""How long changes wait for those that they build on. Without them, they are a conflict."""
+DELIVERY_HISTORY = 4_096
+
+
+class ExchangeOwner(Protocol):
+    """The ``CallDriver``."""
+
+    def on_failed(self, task: Call, error: Exception) -> None:
+        """Fail a call that was never sent, or is cancelled."""
+
+    def deliver(self, task: Call, end: pb.TaskFinished, data: bytes, *, installed_bytes: int | None) -> None:
+        """Complete a call. `installed_bytes` is the size of its files, or None if they were not written."""
+
+
+class FileExchange:
+    """One client's side of ``share=``. Use it on the event loop; a thread reads and writes the files.
+
+    Attributes:
+        is_breakable: whether the client serves one executor, which the use of an unshared name breaks.
+        broken_error: the error of that use.
+        delivering: the finished calls whose files are on their way, by task id.
+        losses: the changes that processes have made after their last calls. Closing raises them.
+    """
+
+    def __init__(self, owner: ExchangeOwner, stream: TaskStream[Call], blobs: CachingBlobStore) -> None:
+        self.is_breakable = False
+        self.broken_error: UnsharedFile | None = None
+        self.delivering: dict[str, Call] = {}
+        self.losses = UnretrievedErrors()
+        self.thread = WorkerThread("raftctl-files")
+        self._owner, self._stream, self._blobs = owner, stream, blobs
+        self._errors = UnretrievedErrors()  # a process pool would have succeeded, so they fail the program
+        self._waiting: deque[Call] = deque()  # for a snapshot
+        self._delivered: deque[str] = deque(maxlen=DELIVERY_HISTORY)
+        self._download_limit = asyncio.Semaphore(MAX_DOWNLOADS)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def add(self, call: Call) -> None:
+        """Queue a call that has a directory, once there is a current snapshot."""
+        assert call.directory is not None
+        if self.broken_error is not None:
+            self._fail(call, self.broken_error)
+        elif not self._waiting and (snapshot := call.directory.peek()) is not None:
+            call.snapshot = snapshot
+            self._stream.core.add(call)
+        else:
+            self._stream.core.add(call, is_ready=False)
+            self._waiting.append(call)
+            if len(self._waiting) == 1:
+                self._spawn(self._serve_waiting())
+
+    async def _serve_waiting(self) -> None:
+        while self._waiting:
+            batch = list(self._waiting)
+            for directory in dict.fromkeys(call.directory for call in batch if call.directory):
+                await self._serve([call for call in batch if call.directory is directory], directory)
+            for _ in batch:
+                self._waiting.popleft()
+            self._stream.send()
+
+    async def _serve(self, calls: list[Call], directory: SharedDirectory) -> None:
+        try:
+            snapshot = await self._run(directory.take_snapshot)
+            await self._upload(snapshot)
+        except Exception as error:  # any error must reach the futures, or they would hang
+            for call in calls:
+                if call.stage is Stage.WAITING:
+                    self._fail(call, error)
+            return
+        for call in calls:
+            if call.stage is Stage.WAITING:  # otherwise it was cancelled
+                call.snapshot = snapshot
+                self._stream.core.add(call)
+
+    async def _upload(self, snapshot: Snapshot) -> None:
+        """Upload the large layers, with progress. The stream uploads the others, and repeats any that expire."""
+        large = {
+            digest: data
+            for digest, data in snapshot.blobs.items()
+            if isinstance(data, SpooledBlob) and not self._blobs.are_stored([digest])
+        }
+        if large:
+            await show_upload(self._stream.outages.retry(partial(self._blobs.store, large)), large.values())
+
+    def _fail(self, call: Call, error: Exception) -> None:
+        self._stream.core.remove(call)
+        self._owner.on_failed(call, error)
+
+    # --- receiving ----------------------------------------------------------------------------------------------------
+
+    def receive(self, call: Call, end: pb.TaskFinished, data: bytes) -> None:
+        """Deliver a finished call whose result has a report."""
+        self.delivering[end.task_id] = call
+        self._spawn(self._receive(call, end, data))
+
+    async def _receive(self, call: Call, end: pb.TaskFinished, data: bytes) -> None:
+        assert call.directory is not None
+        installed_bytes = None
+        error: Exception | None
+        try:
+            data, report = split_report(data)
+            if report.unshared or report.outside:
+                error = await self._run(partial(describe_misuse, call.directory, report))
+            else:
+                error = await self._install(call.directory, end, report)
+                installed_bytes = report.archive.size_bytes if report.archive else 0
+        except Exception as cause:  # any error must reach the future, or it would hang
+            error = _describe_failed_delivery(end, cause)
+        if error is not None:
+            self._errors.record(error, state_of(call.future).submitted_s)
+            state_of(call.future).file_error, data = error, b""
+        if isinstance(error, UnsharedFile) and self.is_breakable and self.broken_error is None:
+            self._break(error)
+        self._delivered.append(end.task_id)
+        del self.delivering[end.task_id]
+        self._owner.deliver(call, end, data, installed_bytes=installed_bytes)
+
+    async def _install(
+        self, directory: SharedDirectory, end: pb.TaskFinished, report: Report
+    ) -> DirectoryError | None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ORDER_TIMEOUT_S):
+                while self._is_outstanding(report.previous_task):
+                    self._stream.changed.clear()
+                    await self._stream.changed.wait()
+        async with self._download_limit, self._download(end.task_id, report) as archive:
+            return await self._run(partial(Installer(directory, end.task_id, report).install, archive))
+
+    def _is_outstanding(self, task_id: str) -> bool:
+        if not task_id or task_id in self.delivering:
+            return bool(task_id)
+        if task_id in self._delivered:
+            return False
+        return any(call.future.task_id == task_id for call in self._stream.core.tasks)
+
+    @contextlib.asynccontextmanager
+    async def _download(self, task_id: str, report: Report) -> AsyncIterator[BinaryIO | None]:
+        if report.archive is None:
+            yield None
+            return
+        ref, name = BlobRef(report.archive.digest, report.archive.size_bytes), f"the files of {task_id}"
+        with open_temp_file(name) if ref.size_bytes > MEMORY_BYTES else io.BytesIO() as file:
+
+            async def receive() -> None:
+                file.truncate(file.seek(0))
+                await self._blobs.receive(ref, file, name)
+
+            with temp_dir_errors(name):
+                await self._stream.outages.retry(receive)
+            yield file
+
+    def _break(self, error: UnsharedFile) -> None:
+        """Fail the calls that have not started, since each could cost a process. The others deliver their files."""
+        self.broken_error = error
+        for call in self._stream.core.tasks:
+            if not call.future.running() and call.stage is not Stage.FETCHING:
+                self._owner.on_failed(call, error)
+                self._stream.cancel(call.future)
+        self._stream.send()
+
+    # --- background work ----------------------------------------------------------------------------------------------
+
+    async def drain(self) -> None:
+        """Wait for the files of the calls that have finished."""
+        while self.delivering and self._tasks:
+            await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
+
+    def stop(self) -> list[asyncio.Task[None]]:
+        """Forget all calls. Return the cancelled asyncio tasks for the caller to await."""
+        self._waiting, self.delivering = deque(), {}
+        return [task for task in self._tasks if task.cancel()]
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        self._tasks.add(task := asyncio.create_task(coroutine))
+        task.add_done_callback(self._tasks.discard)
+
+    async def _run(self, work: Callable[[], T]) -> T:
+        """Like ``asyncio.to_thread``, which is unavailable while the program waits for its calls at exit."""
+        future = concurrent.futures.Future[T]()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(work())
+                except Exception as error:  # the caller handles it
+                    future.set_exception(error)
+
+        self.thread.run(run)
+        return await asyncio.wrap_future(future)
+
+
+def _describe_failed_delivery(end: pb.TaskFinished, cause: Exception) -> DirectoryError:
+    download = f"to download them: {prog()} result {end.task_id} --into DIR"
+    if end.state != pb.TASK_STATE_SUCCEEDED:
+        download = f"to download them: {prog()} result {end.task_id} --partial --into DIR"
+    text, hint = (cause.message, cause.hint) if isinstance(cause, RaftdError) else (str(cause), "")
+    error = DirectoryError(
+        f"cannot write the files of {end.task_id}: {text}", f"{hint}; {download}" if hint else download
+    )
+    error.__cause__ = cause
+    return error

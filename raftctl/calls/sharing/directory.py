@@ -1,0 +1,207 @@
+"""Takes snapshots of a shared directory, as layers."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from io import BytesIO
+from tempfile import TemporaryFile
+from typing import IO, NamedTuple
+
+from msgspec.structs import replace
+
+from raftctl.base.temp_files import temp_dir_errors
+from raftctl.base.text import format_size
+from raftctl.calls.sharing.layer_stack import LayerStack
+from raftctl.calls.sharing.selection import Level, Source
+from raftctl.client.blobs.spooled import BlobData, SpooledBlob
+from raftd.base.digests import READ_BYTES
+from raftd.calls.sharing.entries import MISSING, Entry, Kind, read_entry
+from raftd.calls.sharing.layers import LayerWriter, Record, layer_name
+from raftd.environment.runtime_env import SharedRoot
+from raftd.errors import DirectoryError
+from raftd.spec.resources import MIB
+
+MEMORY_BYTES = MIB
+"""A larger layer is kept in a temporary file."""
+
+_NOT_SENT = Record(MISSING, 0)
+
+
+class Snapshot(NamedTuple):
+    """One version's layers: their digests by pinned name, and their contents by digest."""
+
+    files: Mapping[str, str]
+    blobs: Mapping[str, BlobData]
+
+
+NO_SNAPSHOT = Snapshot({}, {})
+
+
+class SharedDirectory:
+    """A directory that all of this process's clients with the same options share. Thread-safe.
+
+    Args:
+        created: the names that calls have created, as in ``Selection``.
+
+    Attributes:
+        shared: its description for the nodes.
+        lock: held while reading or changing its files.
+    """
+
+    def __init__(self, root: str, shared: SharedRoot, source: Source, created: set[str]) -> None:
+        self.root, self.shared, self.source, self.created = root, shared, source, created
+        self.lock = threading.Lock()
+        self._is_requested = True
+        self._code: set[str] = set()  # not yet passed to the source
+        self._records: dict[str, Record] = {}
+        self._counted: dict[str, tuple[Level, int]] = {}  # the files that count towards the limit
+        self._total_bytes = Counter[Level]()
+        self._changed: set[str] = set()  # polled, but not yet in a layer
+        self._origins: dict[str, tuple[str, str]] = {}  # the digest and origin of what calls have written
+        self._stack = LayerStack[tuple[int, str, BlobData]]()
+        self._version = 0
+        self._snapshot: Snapshot | None = None
+
+    def request(self) -> None:
+        """Note that a call was made. Without this, a map's later chunks would carry its earlier ones' files."""
+        self._is_requested = True
+
+    def add_code(self, names: Iterable[str]) -> None:
+        """Share these files too. Non-blocking."""
+        self._code.update(names)
+
+    def entry_of(self, name: str) -> Entry:
+        """Return what was last sent for a name."""
+        return self._records.get(name, _NOT_SENT).entry
+
+    def record_delivery(self, name: str, digest: str = "", origin: str = "") -> None:
+        """Send a name again, because a copy has changed it. Hold `lock`.
+
+        Args:
+            digest, origin: what that copy wrote, if it has been written here unchanged.
+        """
+        self._origins[name] = digest, origin
+        self._changed.add(name)
+
+    def peek(self) -> Snapshot | None:
+        """Like `take_snapshot`, but return None if that might block."""
+        if not self._is_requested:
+            return self._snapshot
+        if not self.lock.acquire(blocking=False):
+            return None
+        try:
+            self._is_requested = False  # first, so that a concurrent request survives
+            if self._snapshot is None or self._changed or self._code or not self.source.is_quiet():
+                self._is_requested = True
+                return None
+            return self._snapshot
+        finally:
+            self.lock.release()
+
+    def take_snapshot(self) -> Snapshot:
+        """Return a version that is at least as new as the last `request`.
+
+        Raises:
+            DirectoryError: the shared files exceed the limit.
+            OSError: the layer cannot be written.
+        """
+        with self.lock:
+            # Until the new one is complete, `peek` must not return the last.
+            snapshot, self._snapshot, self._is_requested = self._snapshot, None, False
+            self.source.add_code([self._code.pop() for _ in range(len(self._code))])
+            self._changed |= self.source.poll()
+            entries = self._describe(self._changed)
+            changed = {name: entry for name, entry in entries.items() if self._may_differ(name, entry)}
+            if changed or snapshot is None:
+                snapshot = self._add_layer(changed)
+            self._changed.clear()
+            self._snapshot = snapshot
+            return snapshot
+
+    def _may_differ(self, name: str, entry: Entry) -> bool:
+        if entry.kind is not Kind.FILE or name in self._origins:
+            return entry != self.entry_of(name) or name in self._origins
+        if replace(self.entry_of(name), digest="") != entry:
+            return True
+        # A write through a mapping, or within one clock tick, keeps the mtime.
+        return _read_digest(f"{self.root}/{name}") != self.entry_of(name).digest
+
+    def _describe(self, names: Iterable[str]) -> dict[str, Entry]:
+        """Return these names' entries, with stubs for the new files that do not fit. Raises DirectoryError."""
+        described = {name: self.source.describe(name) for name in sorted(names)}
+        for name in described.keys() & self._counted.keys():
+            level, size_bytes = self._counted.pop(name)
+            self._total_bytes[level] -= size_bytes
+        entries = {}
+        for name, (entry, level) in sorted(described.items(), key=lambda item: -item[1][1]):
+            entries[name] = entry
+            if level is Level.CREATED and entry.size_bytes > max(
+                self.shared.limit_bytes - self._total_bytes.total(), 0
+            ):
+                entries[name] = Entry(Kind.STUB)
+            elif level is not Level.CODE and entry.size_bytes:
+                self._counted[name] = level, entry.size_bytes
+                self._total_bytes[level] += entry.size_bytes
+        if self._total_bytes[Level.NAMED] > self.shared.limit_bytes:
+            raise self._limit_error()
+        return entries
+
+    def _limit_error(self) -> DirectoryError:
+        sizes, total_bytes = Counter[str](), self._total_bytes[Level.NAMED]
+        for name, (level, size_bytes) in self._counted.items():
+            sizes[name.partition("/")[0]] += size_bytes if level is Level.NAMED else 0
+        largest = ", ".join(f"{name} ({format_size(size)})" for name, size in sizes.most_common(3))
+        return DirectoryError(
+            f"the shared files take {format_size(total_bytes)} (limit: {format_size(self.shared.limit_bytes)}), "
+            f"including {largest}",
+            f'name only what the calls need in share=, or set share_limit="{2 * total_bytes // MIB + 1}M"; '
+            "each process on a node gets its own copy",
+        )
+
+    def _add_layer(self, changed: Mapping[str, Entry]) -> Snapshot:
+        depth, names = self._stack.plan({name: entry.size_bytes for name, entry in changed.items()})
+        entries = {**self._describe(names - changed.keys()), **changed}
+        self._version += 1
+        is_large = sum(entry.size_bytes for entry in entries.values()) > MEMORY_BYTES
+        with temp_dir_errors("the shared files"), ExitStack() as stack:
+            file: IO[bytes] = stack.enter_context(TemporaryFile()) if is_large else BytesIO()
+            writer = LayerWriter(file, self.shared.key, self._version)
+            records = {name: self._write(writer, name, entries[name]) for name in sorted(entries)}
+            digest = writer.finish(records)
+            data = file.getvalue() if isinstance(file, BytesIO) else SpooledBlob(file)
+        self._records |= records
+        for name in records:
+            self._origins.pop(name, None)
+        sizes = {name: record.entry.size_bytes for name, record in records.items()}
+        self._stack.push(depth, sizes, (self._version, digest, data))
+        layers = self._stack.blobs
+        return Snapshot(
+            {layer_name(version): digest for version, digest, _ in layers},
+            {digest: data for _, digest, data in layers},
+        )
+
+    def _write(self, writer: LayerWriter, name: str, entry: Entry) -> Record:
+        offset, sent = writer.size_bytes, self._records.get(name, _NOT_SENT)
+        if entry.kind is Kind.FILE:
+            try:
+                file = open(f"{self.root}/{name}", "rb", buffering=0)  # noqa: SIM115  # closed below
+            except FileNotFoundError:
+                entry = MISSING
+            else:
+                with file:
+                    digest = writer.add(iter(partial(file.read, READ_BYTES), b""))
+                entry = replace(entry, digest=digest, size_bytes=writer.size_bytes - offset)
+        if entry == sent.entry and name not in self._origins:
+            return replace(sent, offset=offset)
+        digest, origin = self._origins.get(name, ("", ""))
+        return Record(entry, self._version, offset, origin if digest and digest == entry.digest else "")
+
+
+def _read_digest(path: str) -> str:
+    """Return the digest of a file or of a symlink's target, or "" if it is missing."""
+    return read_entry(os.path.realpath(path)).digest

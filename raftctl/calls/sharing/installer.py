@@ -1,0 +1,199 @@
+"""Writes one task's changes to the shared directory. They come from a node, and so are untrusted."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import BinaryIO
+
+from raftctl.base.text import join_names
+from raftctl.calls.sharing.directory import SharedDirectory
+from raftctl.client.blobs.destination import Destination
+from raftd.base.replacing import make_temp_path, replacing
+from raftd.calls.sharing.changes import Change, Report, find_conflicts
+from raftd.calls.sharing.entries import (
+    RESERVED_PREFIX,
+    Entry,
+    Kind,
+    iter_parents,
+    read_entry,
+    stat_entry,
+    stays_inside,
+)
+from raftd.calls.sharing.open_files import ANY_ACCESS, find_open_inodes
+from raftd.errors import DirectoryError, UnsafePath
+from raftd.files.extraction import unpack_to
+
+
+class Installer:
+    """Stages and verifies all of a task's files before it changes any."""
+
+    def __init__(self, directory: SharedDirectory, task_id: str, report: Report) -> None:
+        self._directory, self._task_id, self._origin = directory, task_id, report.origin
+        self._changes = {os.fsdecode(name): change for name, change in sorted(report.changes.items())}
+        self._destinations: dict[str, Destination] = {}  # by followed symlink
+        self._paths: dict[str, Path] = {}
+        self._staged: dict[str, Path] = {}  # by archive entry
+
+    def install(self, archive: BinaryIO | None) -> DirectoryError | None:
+        """Apply the changes. Return an error if any conflicted; both versions are then kept, and nothing is deleted.
+
+        Raises:
+            UnsafePath: a name is not allowed. Nothing has changed.
+            OSError: the archive is invalid, or a write failed.
+        """
+        with self._directory.lock:
+            for name in self._changes:
+                self._directory.record_delivery(name)
+            self._paths = {name: self._resolve(name, change) for name, change in self._changes.items()}
+            with self._stage(archive):
+                current = {name: self._read_current(name, change) for name, change in self._changes.items()}
+                conflicts = find_conflicts(self._changes, current)
+                for name, change in reversed(self._changes.items()):
+                    if change.kind is Kind.MISSING and not conflicts:
+                        _delete(self._paths[name], current[name])
+                for name, change in self._changes.items():
+                    if change.kind is not Kind.MISSING:
+                        self._write(name, change, current[name], is_conflict=name in conflicts)
+        return self._conflict_error(conflicts) if conflicts else None
+
+    def _resolve(self, name: str, change: Change) -> Path:
+        directory, link = self._directory, self._directory.source.find_link(name)
+        root = Path(os.path.realpath(f"{directory.root}/{link}") if link else directory.root)
+        if link == name:
+            return root
+        relative = name.removeprefix(f"{link}/") if link else name
+        if link not in self._destinations:
+            self._destinations[link] = Destination(self._task_id, root)
+        if (path := self._destinations[link].resolve_path(relative)) is None or str(path) != os.path.join(
+            root, relative
+        ):
+            raise UnsafePath(f"{self._task_id} would write {name!r} through a symlink")
+        top = name.partition("/")[0]
+        if top.startswith(".") and directory.entry_of(top).kind in (Kind.MISSING, Kind.STUB):
+            hint = (
+                "another name, or a temporary directory for scratch files; or create it first, and share it"
+            )
+            raise UnsafePath(
+                f"{self._task_id} wrote the hidden name {top!r}, which could configure your tools", hint
+            )
+        for parent in iter_parents(name):
+            if directory.entry_of(parent).kind is Kind.STUB and parent not in self._changes:
+                raise UnsafePath(
+                    f"{self._task_id} wrote to {parent!r}, which is not shared", "add it to share="
+                )
+        if change.kind is Kind.LINK and not stays_inside(name, change.target):
+            raise UnsafePath(
+                f"{self._task_id} created the symlink {name!r}, which leads out of your directory"
+            )
+        return path
+
+    @contextmanager
+    def _stage(self, archive: BinaryIO | None) -> Iterator[None]:
+        members = {
+            os.fsdecode(change.member) for change in self._changes.values() if change.kind is Kind.FILE
+        }
+        if not members:
+            yield
+            return
+        root = self._directory.root
+        with TemporaryDirectory(
+            prefix=RESERVED_PREFIX, dir=root if os.access(root, os.W_OK) else None
+        ) as staging:
+            self._staged = {member: Path(staging, str(number)) for number, member in enumerate(members)}
+            if archive is not None:
+                unpack_to(archive, self._staged.get, f"the files of {self._task_id}", in_place=True)
+            for member, path in self._staged.items():
+                if stat_entry(str(path)).kind is not Kind.FILE:
+                    raise OSError(f"the files of {self._task_id} do not include {member!r}")
+            yield
+
+    def _read_current(self, name: str, change: Change) -> Entry:
+        return (stat_entry if change.is_append else read_entry)(str(self._paths[name]))
+
+    @cached_property
+    def _open_inodes(self) -> set[int]:
+        return find_open_inodes(ANY_ACCESS)
+
+    def _write(self, name: str, change: Change, current: Entry, *, is_conflict: bool) -> None:
+        path = self._paths[name]
+        if is_conflict:
+            name, path = f"{name}.conflict-{self._task_id}", Path(f"{path}.conflict-{self._task_id}")
+            current = stat_entry(str(path))
+        if current.kind is Kind.MISSING:
+            self._directory.created.add(name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+        elif (current.kind is Kind.DIRECTORY) != (change.kind is Kind.DIRECTORY):
+            (path.rmdir if current.kind is Kind.DIRECTORY else path.unlink)()
+        if change.kind is Kind.DIRECTORY:
+            path.mkdir(exist_ok=True)
+        elif change.kind is Kind.LINK:
+            (temp_path := make_temp_path(path)).symlink_to(os.fsdecode(change.target))
+            temp_path.replace(path)
+        elif change.kind is Kind.FILE:
+            staged = self._staged[os.fsdecode(change.member)]
+            if change.is_append:
+                _append(staged, path)
+            else:
+                self._directory.record_delivery(name, read_entry(str(staged)).digest, self._origin)
+                self._replace(staged, path, change, current)
+
+    def _replace(self, staged: Path, path: Path, change: Change, current: Entry) -> None:
+        if current.kind is Kind.FILE:
+            mode = current.mode if change.mode is None else change.mode & 0o777
+            if (status := path.stat()).st_nlink > 1 or status.st_ino in self._open_inodes:
+                with (
+                    staged.open("rb") as reader,
+                    path.open("r+b") as writer,
+                ):  # truncating would break a mapping
+                    shutil.copyfileobj(reader, writer)
+                    writer.truncate()
+                if mode != current.mode:
+                    path.chmod(mode)
+                return
+            staged.chmod(mode)
+        try:
+            staged.replace(path)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            status = staged.stat()
+            # As in a process pool, a call's writes are not synced.
+            with (
+                replacing(path, mode=status.st_mode, modified_ns=status.st_mtime_ns, durable=False) as file,
+                staged.open("rb") as reader,
+            ):
+                shutil.copyfileobj(reader, file)
+
+    def _conflict_error(self, names: list[str]) -> DirectoryError:
+        is_kept = self._changes[names[0]].kind is not Kind.MISSING
+        outcome = (
+            f"the call's version is {names[0]}.conflict-{self._task_id}" if is_kept else "nothing was deleted"
+        )
+        return DirectoryError(
+            f"{self._task_id} changed {join_names(names)}, but so did another call or program; {outcome}",
+            "a separate file for each call, a temporary directory for scratch files, or shared storage",
+        )
+
+
+def _append(staged: Path, path: Path) -> None:
+    flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
+    with (
+        staged.open("rb") as reader,
+        open(os.open(path, flags, staged.stat().st_mode & 0o777), "ab") as writer,
+    ):
+        shutil.copyfileobj(reader, writer)
+
+
+def _delete(path: Path, current: Entry) -> None:
+    if current.kind is Kind.DIRECTORY:
+        with suppress(OSError):  # it has files that the call did not see
+            path.rmdir()
+    else:
+        path.unlink(missing_ok=True)

@@ -1,0 +1,155 @@
+"""Decides what the paths that a call passes to Python's file functions mean in its copy."""
+
+from __future__ import annotations
+
+import errno
+import os
+import posix
+import re
+from collections.abc import Sequence
+from pathlib import PurePath
+from typing import IO, Any
+from weakref import WeakSet
+
+from raftd.calls.copies.journal import Journal
+from raftd.calls.copies.tree import Tree
+from raftd.calls.sharing.entries import PROBE_PREFIX, Entry, name_below
+from raftd.tasks.context import AttemptCancelled
+
+
+class Discarded(AttemptCancelled):
+    """Stops a call whose attempt is discarded, because it used a file that its copy lacks."""
+
+
+class CallPaths:
+    """Implements ``PathObserver``.
+
+    Args:
+        outer_dir: the prefix of the otherwise empty directories above the copy.
+        installation: the node's own directories, which are never redirected.
+
+    Attributes:
+        is_running: whether a call is, and so may be stopped.
+        is_importing: whether the main file's top level is running.
+        unshared: the unshared names that calls have used.
+        outside: the first path that led out of the copy.
+    """
+
+    def __init__(self, tree: Tree, journal: Journal, outer_dir: str, installation: Sequence[str]) -> None:
+        self.is_running = self.is_importing = False
+        self.unshared: set[str] = set()
+        self.outside = ""
+        self._tree, self._journal, self._installation = tree, journal, installation
+        self._outer_dir = outer_dir
+        self._open_files = WeakSet[IO[Any]]()
+        self._aliases: tuple[str, ...] = ()
+        self._exempt: tuple[str, ...] = ()
+
+    def set_aliases(self, aliases: Sequence[str]) -> None:
+        """Redirect the paths below these directories."""
+        own = "/", self._tree.root, *self._installation
+        self._aliases = tuple(f"{alias}/" for alias in aliases if alias not in own)
+        inside = (path for path in self._installation if path.startswith(self._aliases))
+        self._exempt = tuple(f"{path}/" for path in (self._tree.root, *inside))
+
+    def _redirect(self, path: str) -> str:
+        if not (text := f"{path}/").startswith(self._aliases) or text.startswith(self._exempt):
+            return path
+        alias = next(filter(text.startswith, self._aliases))
+        if ".." in path and name_below(alias, normalized := os.path.normpath(path)) is None:
+            return normalized
+        return self._tree.root + path[len(alias) - 1 :]
+
+    def _name_of(self, path: str) -> str | None:
+        try:
+            return name_below(self._tree.root, os.path.abspath(path))
+        except OSError:  # the working directory was deleted
+            return None
+
+    def resolve(self, path: str, operation: str) -> str:
+        """See ``PathObserver``. Raises `Discarded`."""
+        path = self._redirect(path)
+        if not self.is_running or operation == "target":
+            return path
+        if (name := self._name_of(path)) is None:
+            if operation not in ("lstat", "readlink") and self._escapes(path, operation):
+                self.outside = self.outside or os.path.relpath(path, self._tree.root)
+                raise Discarded(f"{path} is outside the shared directory")
+            return path
+        if PROBE_PREFIX in name:
+            raise FileNotFoundError(errno.ENOENT, "a private copy is not shared storage", path)
+        if (stub := self.find_stub(path)) is not None:
+            if stub.is_directory and operation == "stat":  # as in ``makedirs(exist_ok=True)``
+                return self._tree.root
+            if self.is_importing and operation == "append" and not stub.is_directory:
+                self._tree.stubs.discard(name)
+                posix.unlink(path)
+        self._check_stubs(name, operation)
+        self._record(name, path, operation)
+        return path
+
+    def _escapes(self, path: str, operation: str) -> bool:
+        """Return whether a path outside the copy was derived from one inside."""
+        if not path.startswith("/"):
+            return self._name_of(os.curdir) is not None
+        # Libraries search all parent directories for their configuration.
+        is_search = operation in ("stat", "access", "listdir", "scandir")
+        return path.startswith(f"{self._tree.root}/") or (path.startswith(self._outer_dir) and not is_search)
+
+    def _check_stubs(self, name: str, operation: str) -> None:
+        stubs = self._tree.stubs
+        used = stubs.group_above(name)
+        if operation not in ("lstat", "readlink", "mkdir"):
+            used = used or stubs.group_of(name)
+        if operation in ("listdir", "scandir") and name in stubs.directories:
+            used = name
+        if used:
+            self.unshared.add(used)
+            raise Discarded(f"{used} is not shared")
+
+    def _record(self, name: str, path: str, operation: str) -> None:
+        if operation == "append":
+            self._journal.appended.add(name)
+        elif operation == "write":
+            self._journal.appended.discard(name)
+            self._journal.inspected.add(name)
+        elif operation in ("stat", "access") and not posix.access(path, os.F_OK):
+            self._journal.inspected.add(name)  # it may decide whether to write a header
+
+    def on_opened(self, path: str, file: IO[Any]) -> None:
+        """See ``PathObserver``."""
+        if self._name_of(path) is not None:
+            self._open_files.add(file)
+
+    def flush(self) -> None:
+        """Flush the files that calls keep open, such as an initializer's log, so that their writes come home."""
+        for file in list(self._open_files):
+            try:
+                file.flush()
+            except ValueError:  # it is closed
+                self._open_files.discard(file)
+
+    def is_equivalent(self, sent: object, own: object) -> bool:
+        """Return whether a value is the client's, with its paths replaced by the same ones in the copy."""
+        if type(sent) is not type(own):
+            return False
+        if isinstance(sent, str | PurePath):
+            return self._redirect(str(sent)) == str(own)
+        if isinstance(sent, dict) and isinstance(own, dict):
+            return self.is_equivalent(list(sent.items()), list(own.items()))
+        if isinstance(sent, list | tuple) and isinstance(own, list | tuple):
+            return len(sent) == len(own) and all(map(self.is_equivalent, sent, own))
+        return isinstance(sent, int | float | bytes | None) and sent == own
+
+    def check_command(self, text: str) -> None:
+        """See ``PathObserver``. Raises `Discarded` for one of the client's paths, which a program would miss."""
+        for alias in self._aliases if self.is_running else ():
+            for path in re.findall(rf"""(?<![\w./-]){re.escape(alias[:-1])}(?![\w.-])[^\s'"]*""", text):
+                if self._redirect(path) is not path:
+                    self.outside = self.outside or path
+                    raise Discarded(f"a program cannot use {path}")
+
+    def find_stub(self, path: str) -> Entry | None:
+        """See ``PathObserver``."""
+        name = self._name_of(path)
+        return self._tree.known.get(name) if name and self._tree.stubs.group_of(name) else None

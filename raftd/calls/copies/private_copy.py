@@ -1,0 +1,205 @@
+"""The life cycle of an interpreter's copy: update it, run an attempt in it, and report the changes."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from raftd.calls.copies import path_hooks
+from raftd.calls.copies.journal import Journal
+from raftd.calls.copies.paths import CallPaths
+from raftd.calls.copies.stubs import Stubs
+from raftd.calls.copies.tree import Tree, open_layers
+from raftd.calls.sharing.changes import Report
+from raftd.calls.sharing.entries import MISSING, Entry, Kind, iter_parents
+from raftd.environment.runtime_env import SharedRoot
+from raftd.spec.records import BlobRef
+from raftd.tasks.context import TaskContext
+from raftd.tasks.failure import NotStarted
+
+MAX_REPORTED_NAMES = 10
+
+
+class PrivateCopy:
+    """One interpreter's copy. Creating it patches Python's file functions.
+
+    Args:
+        root: an existing directory, which holds a project or is empty.
+        outer_dir, installation: see `CallPaths`.
+
+    Attributes:
+        shared: the directory that it mirrors.
+        is_dirty: whether it has changes that do not come home, so that this process must be replaced.
+    """
+
+    def __init__(self, root: str, outer_dir: str, stubs: Stubs, installation: Sequence[str]) -> None:
+        self.tree = Tree(root, stubs)
+        self.journal = Journal(self.tree)
+        self.paths = CallPaths(self.tree, self.journal, outer_dir, installation)
+        self.shared = SharedRoot()
+        self.is_dirty = False
+        self._origin = os.urandom(8).hex()
+        self._version = 0
+        self._pid = os.getpid()
+        self._writers: dict[str, str] = {}  # the task that last changed each name here, oldest first
+        self._reported_tasks: set[str] = set()
+        self._created_bytes: dict[str, int] = {}  # the files that the client has not sent back, oldest first
+        self._package_names: set[str] = set()  # imported packages may read them, whatever the directory
+        self._layers: Sequence[tuple[int, str]] = ()
+        self._fetch: Callable[[str], Path] = Path
+        path_hooks.install(self.paths)
+
+    def update(
+        self,
+        shared: SharedRoot,
+        layers: Sequence[tuple[int, str]],
+        inputs: Collection[str],
+        context: TaskContext,
+        on_claimed: Callable[[int], None],
+    ) -> None:
+        """Apply what is new in a task's layers. A copy never returns to an older version of a directory.
+
+        Args:
+            inputs, on_claimed: see `Tree.apply`.
+
+        Raises:
+            NotStarted: it needs another process, or the files do not fit.
+        """
+        if context.task_id in self._reported_tasks:
+            raise NotStarted("its copy of the directory has the changes of a lost attempt")
+        is_other = shared.key != self.shared.key
+        if shared is not self.shared:
+            names = [os.fsdecode(name) for file, name in shared.modules.items() if b"/" in file]
+            self._package_names.update(names, *map(iter_parents, names))
+            self.shared = shared
+            self.paths.set_aliases([os.fsdecode(path) for path in shared.paths])
+        self._layers, self._fetch = layers, context.input
+        version = 0 if is_other else self._version
+        if layers := [layer for layer in self._layers if layer[0] > version]:
+            self.is_dirty = True  # until the update is complete
+            with open_layers(shared.key, layers, context.input) as sources:
+                if is_other:
+                    self._origin = os.urandom(8).hex()
+                    self._writers, self._created_bytes = {}, {}
+                    self.tree.poll()
+                    stale = self.tree.known.keys() - sources.keys() - self.tree.pending - self._package_names
+                    self.tree.write(dict.fromkeys(stale, MISSING), {})
+                new = {name: source for name, source in sources.items() if source[0].version > version}
+                for name in new.keys() & self._created_bytes.keys():
+                    del self._created_bytes[name]
+                new = {name: source for name, source in new.items() if source[0].origin != self._origin}
+                self.tree.apply(new, on_claimed, inputs)
+            self._version, self.is_dirty = layers[-1][0], False
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Watch the block's use of files. The copy is dirty until `collect` succeeds."""
+        self.journal.inspected.clear()
+        self.is_dirty = self.paths.is_running = True
+        _current[:] = [(os.getpid(), self)]
+        try:
+            yield
+        finally:
+            self.paths.is_running = False
+
+    @contextmanager
+    def importing_main(self) -> Iterator[None]:
+        """Run the main file's top level where the program started. Undo its writes, which the client has made too."""
+        os.chdir(self.tree.path_of(os.fsdecode(self.shared.start_dir)))
+        self.paths.is_importing = True
+        try:
+            yield
+        finally:
+            self.paths.is_importing = False
+            if self.find_misuse() is None:
+                self._undo()
+
+    def _undo(self) -> None:
+        tree, self.paths.is_running = self.tree, False
+        try:
+            names = self.journal.read_differences().keys()
+            self.journal.keep_appending(logs := tree.find_written(names & self.journal.appended))
+            with open_layers(self.shared.key, self._layers, self._fetch) as sources:
+                entries = {
+                    name: sources[name][0].entry if name in sources else MISSING for name in names - logs
+                }
+                tree.write(entries, sources)
+            self.journal.inspected.clear()
+        finally:
+            self.paths.is_running = True
+
+    def find_misuse(self) -> Report | None:
+        """Return why the attempt must be discarded, if it must."""
+        tree = self.tree
+        self.paths.flush()
+        with tree.lock:
+            tree.poll()
+            names = self.paths.unshared | tree.listed | tree.stubs.find_followed()
+            names |= self.journal.find_damaged_stubs()
+        if not (names or self.paths.outside):
+            return None
+        unshared = tuple(map(os.fsencode, sorted(names)[:MAX_REPORTED_NAMES]))
+        return Report(unshared=unshared, outside=os.fsencode(self.paths.outside))
+
+    def collect(self, task_id: str, scratch_dir: Path, store: Callable[[Path], BlobRef]) -> Report | None:
+        """Return the attempt's changes, if any, after `find_misuse`. `store` receives the archive of its files."""
+        with self.tree.lock:
+            differences = self.journal.read_differences() if self.tree.pending else {}
+            self.tree.pending.clear()
+        if not differences:
+            self.is_dirty = False
+            return None
+        changes = self.journal.pack(differences, archive := scratch_dir / "changes.tar", task_id)
+        has_files = any(entry.kind is Kind.FILE for entry in differences.values())
+        report = Report(
+            changes, store(archive) if has_files else None, self._origin, self._find_previous(differences)
+        )
+        archive.unlink(missing_ok=True)
+        self._record(task_id, differences)
+        self.is_dirty = False
+        return report
+
+    def _find_previous(self, differences: Mapping[str, Entry]) -> str:
+        """Return the last task that changed anything here, if these changes build on any of this copy's."""
+        return "" if self._writers.keys().isdisjoint(differences) else next(reversed(self._writers.values()))
+
+    def _record(self, task_id: str, differences: Mapping[str, Entry]) -> None:
+        self._reported_tasks.add(task_id)
+        for name, entry in differences.items():
+            if name in self._created_bytes or self.tree.known.get(name, MISSING).kind is Kind.MISSING:
+                self._created_bytes[name] = entry.size_bytes
+            self.tree.known[name] = entry
+            self._writers.pop(name, None)
+            self._writers[name] = task_id
+        self._evict()
+
+    def _evict(self) -> None:
+        """Replace the oldest new files with stubs, so that a long map does not fill the disk."""
+        excess_bytes, stubs = sum(self._created_bytes.values()) - self.shared.limit_bytes, {}
+        for name, size_bytes in self._created_bytes.items():
+            if excess_bytes <= 0:
+                break
+            if size_bytes:
+                stubs[name], excess_bytes = Entry(Kind.STUB), excess_bytes - size_bytes
+        for name in stubs:
+            del self._created_bytes[name]
+        if stubs:
+            self.tree.write(stubs, {})
+
+    def list_unreported(self) -> list[str]:
+        """Return the names that have changed since the last attempt. A forked child has none."""
+        if os.getpid() != self._pid:
+            return []
+        with self.tree.lock:
+            self.tree.poll()
+            return list(self.journal.read_differences())
+
+
+_current: list[tuple[int, PrivateCopy]] = []
+
+
+def current_copy() -> PrivateCopy | None:
+    """Return the copy in which the running call is. A forked child has none, because it would steal its events."""
+    return next((copy for pid, copy in _current if pid == os.getpid() and copy.paths.is_running), None)

@@ -1,0 +1,115 @@
+"""Detects the use of unshared names, even by native code or a child process that ignores the error.
+
+A stub is a symlink to a *marker*, and all markers are symlinks to one symlink loop. Following a symlink sets its access
+time, so one ``lstat`` of the loop shows whether any stub was used, and the markers show which.
+
+Tools such as ``find`` and ``tar`` skip a symlink. So an unshared directory is a real one that holds stubs, and listing
+it counts as a use.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from raftd.calls.sharing.entries import iter_parents
+from raftd.tasks.failure import NotStarted
+
+_NEVER = 0, 0
+
+
+class Stubs:
+    """The stubs of one copy.
+
+    Args:
+        directory: a new directory for the markers.
+        make_fallback: creates another, for a file system that records no access times.
+
+    Attributes:
+        directories: the number of stubs in each unshared directory that has any.
+    """
+
+    def __init__(self, root: str, directory: str, make_fallback: Callable[[], str]) -> None:
+        self.directories = Counter[str]()
+        self._root, self._directory, self._make_fallback = root, directory, make_fallback
+        self._loop = ""  # created with the first stub
+        self._markers: dict[str, str] = {}  # by the name to report
+        self._groups: dict[str, str] = {}  # the name to report, by stub
+
+    def add(self, name: str, group: str) -> None:
+        """Create a stub whose use is reported as that of `group`, which is `name` or its directory."""
+        if group not in self._markers:
+            self._loop = self._loop or self._create_loop()
+            self._markers[group] = _create_marker(f"{os.path.dirname(self._loop)}/{len(self._markers)}")
+        os.symlink(self._markers[group], f"{self._root}/{name}")
+        self._groups[name] = group
+        if group != name:
+            self.directories[group] += 1
+
+    def discard(self, name: str) -> None:
+        """Record that a name is not a stub any more."""
+        if (group := self._groups.pop(name, name)) != name:
+            self.directories[group] -= 1
+            if not self.directories[group]:
+                del self.directories[group]
+
+    def group_of(self, name: str) -> str | None:
+        """Return what to report for a stub, or None if the name is not one."""
+        return self._groups.get(name)
+
+    def group_above(self, name: str) -> str | None:
+        """Like `group_of`, for a stub among a name's directories. Even ``lstat`` would follow that."""
+        return next(filter(None, map(self._groups.get, iter_parents(name))), None)
+
+    def is_intact(self, name: str) -> bool:
+        """Return whether a stub is still in its place."""
+        with suppress(OSError):  # it was deleted, or replaced by a file
+            return os.readlink(f"{self._root}/{name}") == self._markers[self._groups[name]]
+        return False
+
+    def find_followed(self) -> set[str]:
+        """Return the names whose stubs anyone has followed."""
+        if not (self._loop and os.lstat(self._loop).st_atime):
+            return set()
+        return {group for group, marker in self._markers.items() if os.lstat(marker).st_atime}
+
+    def find_listed(self) -> set[str]:
+        """Return the directories that were listed since `reset_listed`. This serves a copy without inotify."""
+        return {name for name in self.directories if any(_read_access_time(f"{self._root}/{name}"))}
+
+    def reset_listed(self) -> None:
+        """Clear the directories' access times."""
+        for name in self.directories:
+            with suppress(OSError):  # a call deleted it, which its stubs report
+                os.utime(path := f"{self._root}/{name}", ns=(0, os.lstat(path).st_mtime_ns))
+
+    def _create_loop(self) -> str:
+        os.mkdir(self._directory, 0o700)
+        if loop := _create_loop(self._directory):
+            return loop
+        with suppress(OSError):  # the system has no such directory
+            if loop := _create_loop(self._make_fallback()):
+                return loop
+        raise NotStarted("neither this node's data directory nor /dev/shm records access times")
+
+
+def _read_access_time(path: str) -> Iterable[float]:
+    with suppress(OSError):  # as in `reset_listed`
+        yield os.lstat(path).st_atime
+
+
+def _create_marker(path: str) -> str:
+    os.symlink("loop", path)
+    os.utime(path, _NEVER, follow_symlinks=False)
+    return path
+
+
+def _create_loop(directory: str) -> str:
+    """Return a new symlink loop, or "" if following it leaves no trace."""
+    loop = _create_marker(f"{directory}/loop")
+    os.access(loop, os.F_OK)
+    has_access_times = os.lstat(loop).st_atime
+    os.utime(loop, _NEVER, follow_symlinks=False)
+    return loop if has_access_times else ""

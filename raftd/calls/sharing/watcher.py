@@ -1,0 +1,190 @@
+"""Finds the changed names in a tree, in time proportional to their number."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import posix  # a call's process patches ``os``, to detect listings
+import select
+import stat
+import sys
+import time
+import weakref
+from contextlib import suppress
+from functools import cache
+from heapq import heappop, heappush
+
+import inotify_simple  # type: ignore[import-untyped]  # it has no types
+from inotify_simple import INotify, flags
+
+from raftd.base.mounts import is_network_device
+from raftd.calls.sharing.entries import RESERVED_PREFIX, parent_of
+from raftd.calls.sharing.open_files import find_open_inodes
+from raftd.files.undeclared_files import file_state
+
+_WRITES = flags.MODIFY | flags.ATTRIB | flags.CLOSE_WRITE
+_EVENTS = _WRITES | flags.CREATE | flags.DELETE | flags.MOVED_FROM | flags.MOVED_TO | flags.OPEN
+_IGNORED = ("__pycache__", RESERVED_PREFIX)
+
+_TICK_NS = 20_000_000
+"""Two changes this close together can have the same ctime."""
+
+# It would run ldconfig to find the C library, which takes longer than a process's first call.
+vars(inotify_simple)["_libc"] = ctypes.CDLL(None, use_errno=True)
+
+_is_network_device = cache(is_network_device)
+
+
+class Scope:
+    """Which parts of a tree matter. This base class includes everything."""
+
+    def descends(self, name: str) -> bool:
+        """Return whether to look inside a directory."""
+        return True
+
+    def follows(self, name: str) -> bool:
+        """Return whether a symlink stands for its target."""
+        return False
+
+    def tracks(self, name: str) -> bool:
+        """Return whether a file's contents matter, rather than only its existence."""
+        return True
+
+
+class Watcher:
+    """Uses inotify. It scans the tree instead if that is missing or at a limit, or on a network file system.
+
+    inotify does not report writes through ``mmap``, so a file counts as changed while this process could make those.
+    The last close by any other process is an event. Not thread-safe.
+
+    Attributes:
+        must_scan: set it after widening the scope.
+        listed: the directories that anyone else has opened. The owner clears it. It stays empty without inotify.
+    """
+
+    def __init__(self, root: str, scope: Scope | None = None) -> None:
+        self.must_scan = True
+        self.listed: set[str] = set()
+        self._root, self._scope = root, scope or Scope()
+        self._stamps: dict[str, object] = {}
+        self._children: dict[str, set[str]] = {}
+        self._inodes: dict[str, int] = {}  # of the tracked files
+        self._unwatched: set[str] = set()  # followed symlinks to files
+        self._mapped: set[str] = set()
+        self._reported: set[str] = set()  # by events, but not yet by `poll`
+        self._was_opened = False  # whether any file was, since the last search for mappings
+        self._watches: dict[int, set[str]] = {}
+        self._inotify: INotify | None = None
+        self._poller = select.poll()
+        if sys.platform == "linux":
+            with suppress(OSError):  # the user has too many instances
+                self._inotify = INotify(closefd=False)
+                self._close = weakref.finalize(self, os.close, self._inotify.fileno())
+                self._close.atexit = False  # exit handlers still poll
+                self._poller.register(self._inotify)
+
+    @property
+    def has_events(self) -> bool:
+        """Whether inotify is in use."""
+        return self._inotify is not None
+
+    def is_quiet(self) -> bool:
+        """Return whether `poll` would find nothing. This takes at most one system call."""
+        return not (
+            self.must_scan or self._reported or self._mapped or self._unwatched or self._poller.poll(0)
+        )
+
+    def poll(self) -> set[str]:
+        """Return the names that may have changed since the last call."""
+        if self.is_quiet():
+            return set()
+        self._read_events(self.listed)
+        reported, self._reported = self._reported, set()
+        changed = {name for name in reported if parent_of(name) in self._children}
+        for name in changed:
+            self._children[parent_of(name)].add(name)
+        pending = [""] if self.must_scan else sorted(changed | self._unwatched)
+        self._was_opened |= self.must_scan
+        while pending:
+            for child in self._visit(heappop(pending), changed):  # a directory precedes its contents
+                heappush(pending, child)
+        self.must_scan = self._inotify is None
+        changed |= self._mapped
+        if self._was_opened or self._mapped:
+            self._find_mapped()
+        self._read_events(set())  # those of this scan
+        return (changed | self._mapped) - {""}
+
+    def close(self) -> None:
+        """Release the inotify instance, and scan from here on."""
+        if self._inotify is not None:
+            self._poller.unregister(self._inotify)
+            self._close()
+        self._inotify, self.must_scan = None, True
+
+    def _find_mapped(self) -> None:
+        self._was_opened = False
+        inodes = find_open_inodes((os.O_RDWR,)) if self._inodes else set()
+        is_any_open = not inodes.isdisjoint(self._inodes.values())
+        self._mapped = (
+            {name for name, inode in self._inodes.items() if inode in inodes} if is_any_open else set()
+        )
+
+    def _read_events(self, listed: set[str]) -> None:
+        for event in self._inotify.read(timeout=0) if self._inotify is not None else ():
+            self.must_scan |= bool(event.mask & flags.Q_OVERFLOW)
+            directories = self._watches.get(event.wd, set())
+            if event.mask & flags.IGNORED:
+                self._watches.pop(event.wd, None)
+            elif not event.mask & flags.OPEN:
+                if event.name and not event.name.startswith(_IGNORED):
+                    self._reported.update(os.path.join(directory, event.name) for directory in directories)
+            elif not event.mask & flags.ISDIR:
+                self._was_opened = True
+            elif not event.name:
+                listed |= directories
+
+    def _visit(self, name: str, changed: set[str]) -> set[str]:
+        """Compare a name with its last state. Return its former and current children."""
+        former = self._children.pop(name, set())
+        self._inodes.pop(name, None)
+        self._unwatched.discard(name)
+        try:
+            # A symlink may have replaced its directory, and must not be followed.
+            stamp = self._read_stamp(name) if not name or parent_of(name) in self._children else None
+        except OSError:  # it is missing, or inaccessible
+            stamp = None
+        if stamp != self._stamps.pop(name, None):
+            changed.add(name)
+        if stamp is not None:
+            self._stamps[name] = stamp
+        return former.union(self._children.get(name, ()))
+
+    def _read_stamp(self, name: str) -> object:
+        path = f"{self._root}/{name}"
+        status = os.lstat(path)
+        if is_followed := stat.S_ISLNK(status.st_mode) and self._scope.follows(name):
+            status = os.stat(path)
+        if stat.S_ISDIR(status.st_mode):
+            if not name or self._scope.descends(name):
+                self._watch(name, path, status.st_dev)  # first, so that no new child is missed
+                children = (child for child in posix.listdir(path) if not child.startswith(_IGNORED))
+                self._children[name] = {f"{name}/{child}" if name else child for child in children}
+            return name in self._children
+        if not self._scope.tracks(name):
+            return "untracked"
+        self._inodes[name] = status.st_ino
+        if is_followed:
+            self._unwatched.add(name)
+        return object() if abs(time.time_ns() - status.st_ctime_ns) < _TICK_NS else file_state(status)
+
+    def _watch(self, name: str, path: str, device: int) -> None:
+        if _is_network_device(device):  # other machines' writes cause no events
+            self.close()
+        if self._inotify is not None:
+            try:
+                self._watches.setdefault(self._inotify.add_watch(path, _EVENTS), set()).add(name)
+            except (FileNotFoundError, PermissionError):
+                raise
+            except OSError:  # the user has too many watches
+                self.close()

@@ -1,0 +1,261 @@
+"""``share=`` on hosts that share no files, as a non-root user. The programs make their own assertions."""
+
+import textwrap
+from collections.abc import Callable, Iterator
+from itertools import count
+
+import pytest
+
+from tests.support.shared_nothing import PROGRAM_TIMEOUT_S, SharedNothingCluster, shared_nothing_cluster
+
+pytestmark = pytest.mark.hosts
+
+COMMON = """
+import glob, os, subprocess, time
+from pathlib import Path
+from raftctl import Client, DirectoryError, InvalidRequest, Pool, RaftExecutor
+
+def read(name):
+    return Path(name).read_text()
+
+def write(name, text="new"):
+    Path(name).write_text(text)
+
+def append(name, text):
+    with open(name, "a") as file:
+        file.write(text)
+
+def shell(line):
+    return subprocess.run(line, shell=True, capture_output=True, text=True).stdout
+
+def error_of(future):
+    error = future.exception()
+    assert isinstance(error, DirectoryError), repr(error)
+    return f"{error} {error.hint}"
+"""
+
+Runner = Callable[..., str]
+
+_numbers = count()
+
+
+@pytest.fixture(scope="module")
+def farm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedNothingCluster]:
+    with shared_nothing_cluster(tmp_path_factory.mktemp("hosts"), non_root=True) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def run(farm: SharedNothingCluster) -> Runner:
+    """Runs a program in a new directory with ``in/a``, ``in/sub/b``, ``top``, ``.env`` and an empty ``out``."""
+    name = f"program{next(_numbers)}"
+    files = "printf a >in/a; printf b >in/sub/b; printf top >top; printf secret >.env"
+    farm.client.run(f"mkdir -p {name}/in/sub {name}/out; cd {name}; {files}")
+
+    def run_program(program: str, code: int = 0) -> str:
+        farm.write(f"{name}/main.py", COMMON + textwrap.dedent(program))
+        return farm.client.run(f"cd {name} && python main.py", code=code, timeout_s=PROGRAM_TIMEOUT_S)
+
+    return run_program
+
+
+def test_calls_see_current_files_and_their_changes_come_home(run: Runner) -> None:
+    run("""
+        def rearrange():
+            os.rename("in/sub", "moved")
+            os.remove("top")
+            os.symlink("moved/b", "link")
+            write("out/half")
+            raise ValueError
+
+        def list_files():
+            return sorted(glob.glob("**/*", recursive=True))
+
+        os.link("in/a", "twin")
+        with RaftExecutor(share=".") as executor, open("log", "w") as log:
+            assert executor.submit(read, os.path.abspath("in/a")).result() == "a"
+            write("in/a", "b")
+            assert executor.submit(read, "in/a").result() == "b"
+            executor.submit(write, "in/a", "edited").result()
+            assert read("twin") == "edited"
+            executor.submit(write, "log").result()
+            assert os.path.samestat(os.fstat(log.fileno()), os.stat("log"))
+            assert isinstance(executor.submit(rearrange).exception(), ValueError)
+            assert (read("link"), read("out/half")) == ("b", "new")
+            assert not os.path.exists("top") and not os.path.exists("in/sub")
+            assert executor.submit(list_files).result() == list_files()
+            first = executor.submit(lambda: write("staged") or "staged")
+            assert executor.submit(read, first).result() == "new"
+            list(executor.map(append, ["lines"] * 200, [f"{number}\\n" for number in range(200)]))
+            assert sorted(map(int, read("lines").split())) == list(range(200))
+        assert shell("raftctl task list --mine --uncollected -q") == ""
+    """)
+
+
+def test_unshared_name_raises_and_says_what_to_share(run: Runner) -> None:
+    run("""
+        with Client() as client:
+            client.call(write, "out/new").result()
+            assert client.call(read, "out/new").result() == "new"
+            assert client.call(os.path.isdir, "in").result()
+            message = error_of(client.call(os.path.exists, "top"))
+            assert "share=['top']" in message and 'share="."' in message and 'cwd="private"' in message
+            for line in "cat in/a", "find in", "rm -r in":
+                assert "'in'" in error_of(client.call(shell, f"touch lost; {line}"))
+            assert "../x" in error_of(client.call(write, "../x"))
+            everything = client.with_options(share=".")
+            assert 'share="."' not in error_of(everything.call(read, ".env"))
+            assert "--into" in error_of(everything.call(write, ".profile"))
+            assert client.with_options(share=".env").call(read, ".env").result() == "secret"
+        assert read("in/a") == "a" and not os.path.exists("lost") and not os.path.exists(".profile")
+    """)
+
+
+def test_unshared_name_breaks_the_executor_and_fails_the_program(run: Runner) -> None:
+    output = run(
+        """
+        with RaftExecutor(1) as executor:
+            futures = [executor.submit(read, "top") for _ in range(30)]
+        print("tasks:", sum(future.node != "" for future in futures))
+        """,
+        code=120,
+    )
+    assert "share=['top']" in output
+    assert int(output.partition("tasks:")[2].split()[0]) < 5
+
+
+def test_conflict_keeps_both_versions(run: Runner) -> None:
+    run("""
+        with Client() as client:
+            shared = client.with_options(share="top")
+            late = shared.with_options(delay="2s").call(write, "top", "theirs")
+            while late.task_id is None:
+                time.sleep(0.01)
+            write("top", "mine")
+            assert "conflict" in error_of(late)
+            assert (read("top"), read(f"top.conflict-{late.task_id}")) == ("mine", "theirs")
+    """)
+
+
+def test_limit_rejects_named_files_and_turns_new_ones_into_stubs(run: Runner) -> None:
+    run("""
+        data = os.urandom(3_000_000)
+        Path("in/large").write_bytes(data)
+        with Client() as client:
+            message = error_of(client.with_options(share="in", share_limit="1M").call(abs, 1))
+            assert "in (" in message and "share_limit=" in message
+            assert client.with_options(share="in").call(Path("in/large").read_bytes).result() == data
+            small = client.with_options(share_limit="1M")
+            small.call(write, "result", "x" * 2_000_000).result()
+            assert os.path.getsize("result") == 2_000_000
+            assert "share_limit=" in error_of(small.call(read, "result"))
+    """)
+
+
+def test_main_file_is_imported_in_the_copy(run: Runner) -> None:
+    run("""
+        BASE = Path(__file__).parent
+        LOG = open("log", "a", buffering=1)
+        LOG.write("start\\n")
+
+        def work(number):
+            LOG.write(f"{number}\\n")
+            return shell(f"cat {BASE}/in/a")
+
+        if __name__ == "__main__":
+            with Pool(share="in") as pool:
+                assert pool.map(work, range(3)) == ["a"] * 3
+            assert sorted(read("log").split()) == ["0", "1", "2", "start"]
+    """)
+
+
+def test_nested_calls_inherit_the_copy(run: Runner) -> None:
+    run("""
+        def parent():
+            write("middle", read("in/a"))
+            with RaftExecutor() as executor:
+                executor.submit(lambda: write("leaf", read("middle") + read("in/sub/b"))).result()
+            return read("leaf")
+
+        with RaftExecutor(share="in") as executor:
+            assert executor.submit(parent).result() == read("leaf") == "ab"
+    """)
+
+
+def test_calls_without_a_client_keep_their_files_as_outputs(run: Runner) -> None:
+    run("""
+        with Client() as client:
+            named = client.with_options(name=f"kept{os.getpid()}").call(write, "named")
+            named.result()
+            [job] = client.wait([client.enqueue(write, "job")])
+            assert not os.path.exists("named") and not os.path.exists("job")
+            for task in named.task_id, job:
+                client.download_files(task, ".")
+            assert read("named") == read("job") == "new"
+            try:
+                client.with_options(share=".").enqueue(abs, 1)
+            except InvalidRequest:
+                pass
+            else:
+                raise AssertionError("a job cannot share")
+    """)
+
+
+def test_writes_through_a_mapping_are_seen_on_both_sides(run: Runner) -> None:
+    run("""
+        import mmap
+
+        def set_byte(index, cache={}):
+            if not cache:
+                with open("top", "r+b") as file:
+                    cache["map"] = mmap.mmap(file.fileno(), 0)
+            cache["map"][index] = ord("x")
+
+        with open("in/a", "r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
+            with RaftExecutor(share=".", require={"host": "m1"}) as executor:
+                for letter in b"xy":
+                    mapping[0] = letter
+                    assert executor.submit(read, "in/a").result() == chr(letter)
+                for index, expected in enumerate(("xop", "xxp")):
+                    executor.submit(set_byte, index).result()
+                    assert read("top") == expected
+    """)
+
+
+def test_change_after_the_last_call_makes_shutdown_raise(run: Runner) -> None:
+    output = run(
+        """
+        import atexit
+        with RaftExecutor() as executor:
+            executor.submit(lambda: atexit.register(write, "late") and None).result()
+        """,
+        code=1,
+    )
+    assert "DirectoryError" in output
+    assert "late" in output
+
+
+def test_rerun_attempts_leave_nothing_and_checkpoints_keep_changes(run: Runner) -> None:
+    run("""
+        from raftctl import checkpoint
+
+        def fail_once():
+            append("log", "x")
+            assert os.environ["RAFTD_ATTEMPT"] != "1"
+
+        def resume():
+            if not checkpoint.restore(False):
+                append("log", "y")
+                write("in/a", read("in/a") + "!")
+                os.remove("top")
+                checkpoint.save(True)
+                write("unsaved")
+                os._exit(1)
+            append("log", "z")
+
+        with RaftExecutor(share=".", retries=1, backoff="10ms..20ms") as executor:
+            executor.submit(fail_once).result()
+            executor.submit(resume).result()
+        assert (read("log"), read("in/a")) == ("xyz", "a!")
+        assert not os.path.exists("top") and not os.path.exists("unsaved")
+    """)
