@@ -14,7 +14,8 @@ Example::
 A task has one checkpoint: either an object or files. It restores once at its start, and saves whenever its state is
 consistent. Each save also includes the task's output files and a program's stdout, which a restore rewinds.
 Threads, signal handlers and child processes may save too, except one that was forked with an open client.
-During an outage, all functions wait. Outside a task, they only warn.
+During an outage, all functions wait. Outside a task, they only warn. An executor's initializer cannot use them.
+The process of a call that has used them is replaced afterwards, so that its threads cannot save for the next call.
 """
 
 from __future__ import annotations

@@ -95,7 +95,7 @@ class Caller:
             *iterables: one iterable per positional argument.
             chunksize: run this many consecutive items in one task. Each still has its own future and exception, but
                 cancellation, retries, limits, crashes and pickling errors affect the whole chunk. Arguments cannot be
-                futures.
+                futures. Each future takes about 700 bytes of this program's memory.
 
         Raises:
             ValueError: `chunksize` is not positive.
