@@ -4,8 +4,10 @@ That code is reached through pickles, which cannot pass it an argument. So each 
 """
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from io import FileIO, RawIOBase
 from pathlib import Path
+from typing import Protocol
 
 from raftd.tasks.context import current_context
 
@@ -24,17 +26,29 @@ class Leftovers:
         return False
 
 
+class CallCopy(Protocol):
+    """What setting up a process needs of the ``PrivateCopy``."""
+
+    def importing_main(self) -> AbstractContextManager[None]:
+        """Return the context in which to run the main file's top level."""
+
+    def is_equivalent(self, sent: object, own: object) -> bool:
+        """Return whether a value is the client's, except that its paths lead into the copy."""
+
+
 class RunningCall:
     """The state of a call's attempt. The defaults apply outside an interpreter.
 
     Attributes:
         open_cached: the interpreter's ``InputCache.open``.
+        copy: the private copy that it runs in, if any.
         outcomes: whether each call in a chunk succeeded.
     """
 
     def __init__(self) -> None:
         self.leftovers = Leftovers()
         self.open_cached: Callable[[str, Callable[[str], Path]], RawIOBase] | None = None
+        self.copy: CallCopy | None = None
         self.outcomes: tuple[bool, ...] = ()
 
     def open_input(self, digest: str) -> RawIOBase:

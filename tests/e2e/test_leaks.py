@@ -33,8 +33,9 @@ def load(name):
 
 with raftctl.RaftExecutor({options}) as executor:
     print(executor.submit(load, "settings").result(), executor.submit(load, "helper").result())
-    print(*executor.submit(load, "passwords").exception().__notes__)
-    print(*getattr(executor.submit(open, "data/a.csv").exception(), "__notes__", ()))
+for call in (load, "passwords"), (open, "data/a.csv"):
+    with raftctl.RaftExecutor({options}) as executor:
+        print(*executor.submit(*call).exception().__notes__)
 """
 
 
@@ -131,8 +132,8 @@ def test_call_gets_git_ignored_modules_only_if_imported(
     (project / "main.py").write_text(REMOTE_PROGRAM.format(options=options))
     result = run_as_anna(cluster, project, "main.py")
     assert result.stdout.startswith("settings helper\n"), result.stderr
-    assert "passwords.py was not uploaded, because git ignores it" in result.stdout
-    assert ("omits data/, which git ignores" in result.stdout) is bool(options)
+    assert ("share=['passwords.py']" if options else "passwords.py was not uploaded") in result.stdout
+    assert "share=['data']" in result.stdout
 
 
 def test_project_has_submodules_and_links_but_no_ignored_files(

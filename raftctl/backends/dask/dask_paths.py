@@ -24,6 +24,7 @@ from typing import Any
 
 from raftctl.backends.dask.dask_nodes import STORE_FUNCTIONS, Graph, is_from, resolve
 from raftd.base.paths import exists
+from raftd.calls.copies.private_copy import current_copy
 from raftd.calls.sharing.entries import PROBE_PREFIX
 from raftd.errors import NotFound
 
@@ -114,10 +115,12 @@ def _remove_marker(path: str) -> None:
 
 @cache
 def _create_node_functions() -> tuple[Callable[..., str], Callable[..., None]]:
-    """Return the probe and the check. As closures, they need no new code of ours on the node."""
+    """Return the probe and the check. As closures, they do not make the node import ``raftctl``."""
 
     def find_unshared(paths: list[str]) -> str:
         for path in paths:
+            if (copy := current_copy()) is not None and copy.paths.is_unshared(path):
+                return os.path.dirname(path) or os.curdir
             # Lenient: a directory that the node cannot access is not shared either.
             if not (os.path.exists(path) or os.path.exists(os.path.expanduser(path))):
                 return os.path.dirname(path) or os.curdir
@@ -129,7 +132,7 @@ def _create_node_functions() -> tuple[Callable[..., str], Callable[..., None]]:
                 f"the node {os.environ.get('RAFTD_NODE')} cannot see your directory {directory!r}, "
                 "which a Dask task reads or writes",
                 "an absolute path on storage that all nodes share, RaftExecutor(require=...) to select the nodes "
-                "that have it, or scheduler='threads'",
+                "that have it, share= if it is only read, or scheduler='threads'",
             )
 
     return find_unshared, require_shared

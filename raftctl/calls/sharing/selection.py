@@ -106,7 +106,9 @@ class Selection(Scope):
     def describe(self, name: str) -> tuple[Entry, Level]:
         """See `Source`."""
         path, level = f"{self._root}/{name}", self._level_of(name)
-        if not self.descends(parent_of(name)):
+        # ``importlib.metadata`` reads these in a project, whatever the call does.
+        is_metadata = not level and ".egg-info/" in f"{name}/"
+        if is_metadata or not self.descends(parent_of(name)):
             return MISSING, level
         try:
             entry = stat_entry(path, follows=self.follows(name))

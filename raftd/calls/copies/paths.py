@@ -149,6 +149,11 @@ class CallPaths:
                     self.outside = self.outside or path
                     raise Discarded(f"a program cannot use {path}")
 
+    def is_unshared(self, path: str) -> bool:
+        """Return whether a path is a stub or below one, without using it."""
+        name, stubs = self._name_of(self._redirect(path)), self._tree.stubs
+        return bool(name and (stubs.group_of(name) or stubs.group_above(name)))
+
     def find_stub(self, path: str) -> Entry | None:
         """See ``PathObserver``."""
         name = self._name_of(path)

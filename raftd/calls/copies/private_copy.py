@@ -12,6 +12,7 @@ from raftd.calls.copies.journal import Journal
 from raftd.calls.copies.paths import CallPaths
 from raftd.calls.copies.stubs import Stubs
 from raftd.calls.copies.tree import Tree, open_layers
+from raftd.calls.running_call import RUNNING
 from raftd.calls.sharing.changes import Report
 from raftd.calls.sharing.entries import MISSING, Entry, Kind, iter_parents
 from raftd.environment.runtime_env import SharedRoot
@@ -42,7 +43,7 @@ class PrivateCopy:
         self.is_dirty = False
         self._origin = os.urandom(8).hex()
         self._version = 0
-        self._pid = os.getpid()
+        self.pid = os.getpid()
         self._writers: dict[str, str] = {}  # the task that last changed each name here, oldest first
         self._reported_tasks: set[str] = set()
         self._created_bytes: dict[str, int] = {}  # the files that the client has not sent back, oldest first
@@ -98,11 +99,11 @@ class PrivateCopy:
         """Watch the block's use of files. The copy is dirty until `collect` succeeds."""
         self.journal.inspected.clear()
         self.is_dirty = self.paths.is_running = True
-        _current[:] = [(os.getpid(), self)]
+        RUNNING.copy = self
         try:
             yield
         finally:
-            self.paths.is_running = False
+            self.paths.is_running, RUNNING.copy = False, None
 
     @contextmanager
     def importing_main(self) -> Iterator[None]:
@@ -115,6 +116,10 @@ class PrivateCopy:
             self.paths.is_importing = False
             if self.find_misuse() is None:
                 self._undo()
+
+    def is_equivalent(self, sent: object, own: object) -> bool:
+        """See ``CallCopy``."""
+        return self.paths.is_equivalent(sent, own)
 
     def _undo(self) -> None:
         tree, self.paths.is_running = self.tree, False
@@ -190,16 +195,14 @@ class PrivateCopy:
 
     def list_unreported(self) -> list[str]:
         """Return the names that have changed since the last attempt. A forked child has none."""
-        if os.getpid() != self._pid:
+        if os.getpid() != self.pid:
             return []
         with self.tree.lock:
             self.tree.poll()
             return list(self.journal.read_differences())
 
 
-_current: list[tuple[int, PrivateCopy]] = []
-
-
 def current_copy() -> PrivateCopy | None:
     """Return the copy in which the running call is. A forked child has none, because it would steal its events."""
-    return next((copy for pid, copy in _current if pid == os.getpid() and copy.paths.is_running), None)
+    copy = RUNNING.copy
+    return copy if isinstance(copy, PrivateCopy) and copy.pid == os.getpid() else None

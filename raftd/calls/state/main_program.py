@@ -22,12 +22,12 @@ from msgspec import msgpack
 
 from raftd.base.paths import is_file
 from raftd.calls import cloudpickle
-from raftd.calls.copies.private_copy import current_copy
 from raftd.calls.coroutines import invoke
 from raftd.calls.pickling.module_index import read_variable
 from raftd.calls.pickling.pickles import LAZY_IMPORT_TYPE, is_definition
 from raftd.calls.pickling.variable_pickles import import_advice
 from raftd.calls.reporting import call_warnings, ignored_files, missing_packages
+from raftd.calls.running_call import RUNNING
 from raftd.calls.state import library_settings, main_import, unsent_state
 from raftd.calls.state.env_changes import EnvChanges
 from raftd.calls.state.imported_objects import ImportedObjects
@@ -165,7 +165,7 @@ class CallProcess:
             SETUP.is_running = False
 
     def _import_main(self, setup: Setup, cwd: str) -> None:
-        with copy.importing_main() if (copy := current_copy()) else nullcontext():
+        with RUNNING.copy.importing_main() if RUNNING.copy else nullcontext():
             main_import.import_main(self.main, setup)
         SETUP.shared |= {name: value for name, value in vars(self.main).items() if is_definition(value)}
         if setup.snapshot is not None:

@@ -17,7 +17,6 @@ from types import ModuleType
 from typing import Any, BinaryIO, NamedTuple
 
 from raftd.calls import cloudpickle
-from raftd.calls.copies.private_copy import current_copy
 from raftd.calls.pickling import pickles, reconstructors
 from raftd.calls.pickling.generators import is_generator
 from raftd.calls.pickling.module_index import UNBOUND, read_variable
@@ -271,7 +270,7 @@ class Restorer:
             unpickler = _Unpickler(file, linked)
             value = unpickler.load()
         # A path that the import has computed from ``__file__`` also works in native code, unlike the client's.
-        if current is not UNBOUND and (copy := current_copy()) and copy.paths.is_equivalent(value, current):
+        if current is not UNBOUND and RUNNING.copy and RUNNING.copy.is_equivalent(value, current):
             value = current
         return _Loaded(value, cache(unpickler.memo.copy))
 

@@ -171,8 +171,8 @@ def test_calls_share_runtime_env_blobs(
         client.gather(client.map(abs, range(20)), timeout=TIMEOUT_S)
         [files] = {frozenset(task.files.items()) for task in cluster.tasks.values()}
         assert {digest for _, digest in files} == cluster.blobs.keys()
-        assert len(files) == 2  # the environment and the local modules
-        assert cluster.rpc_count("BlobPut") == 3  # the environment, the modules and the directory
+        assert len(files) == 3  # the environment, the local modules and the directory
+        assert cluster.rpc_count("BlobPut") == 3
 
         # A call with other variables and a project gets its own environment.
         monkeypatch.setenv("TZ", "CET")
