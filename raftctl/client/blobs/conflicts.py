@@ -78,7 +78,7 @@ class ConflictGuard:
                 elif not is_symlink(temp_path):
                     _keep_access(temp_path, path.stat(), mode)
                 temp_path.replace(self.conflicts.get(path, path))
-        if self._task.kind == "shell" and not uploaded_digest:  # an updated upload is still the user's file
+        if self._is_undeclared:
             self._history.add(self.conflicts.get(path, path))
 
     def _may_replace(self, temp_path: Path, path: Path, uploaded_digest: str) -> bool:

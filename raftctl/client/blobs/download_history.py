@@ -1,9 +1,9 @@
-"""Best-effort record of the downloaded files that programs created, which a later run's files may replace.
+"""Best-effort record of the undeclared files that this user has downloaded, which a later run's files may replace.
 
 ``$XDG_STATE_HOME/raftctl/_downloads`` holds each file's inode, size and mtime, so an edited file no longer matches.
 
-A task that appends to ``results.csv`` in an empty directory must not cost the user their rows. Any other local file is
-therefore uploaded if ``--out`` names it, and kept if the output is undeclared.
+Any other local file is kept: a task that appends to ``results.csv`` in an empty directory must not cost the user their
+rows.
 """
 
 import os
@@ -40,14 +40,11 @@ class DownloadHistory:
                     os.replace(directory / _FILE, directory / _ROTATED_FILE)
 
     @cached_property
-    def _entries(self) -> set[bytes]:
-        entries: set[bytes] = set()
+    def _entries(self) -> bytes:
+        entries = b""
         for name in (_FILE, _ROTATED_FILE):
             with suppress(OSError, RaftdError):
-                data = (state_home() / name).read_bytes()
-                entries.update(
-                    data[start : start + _ENTRY.size] for start in range(0, len(data), _ENTRY.size)
-                )
+                entries += (state_home() / name).read_bytes()
         return entries
 
 

@@ -6,7 +6,7 @@ import re
 import shlex
 import tempfile
 from collections.abc import Container, Iterable, Mapping
-from functools import cache, partial
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 
@@ -29,12 +29,7 @@ from raftctl.client.process.omitted_files import find_omitted
 from raftctl.client.reads.resolutions import ForeignName
 from raftctl.client.submission import Submission, get_array
 from raftctl.commands.submit.command_words import QUOTED
-from raftctl.commands.submit.named_files import (
-    MAX_CHECKED_TASKS,
-    find_existing_outputs,
-    find_named_files,
-    iter_commands,
-)
+from raftctl.commands.submit.named_files import MAX_CHECKED_TASKS, find_named_files, iter_commands
 from raftctl.commands.submit.renamed_inputs import check_renamed_inputs, use_staged_names
 from raftctl.commands.submit.retry_hints import find_retry_target
 from raftctl.commands.submit.stdin import read_blank_input, spool_stdin
@@ -90,9 +85,7 @@ async def attach_files(
         _check_log_files(submission, directory, is_local=client._internal.files.is_local)
         _check_redirects(submission, directory)
         if not directory:
-            list_project = cache(partial(_list_project, local.project, project_options))
-            if submission.outputs and not upstream and _may_download_here(local):
-                names |= find_existing_outputs(submission, names, list_project)
+            list_project = partial(_list_project, local.project, project_options)
             names |= find_named_files(options, submission, names, list_project)
             check_input_limits({*uploads, *names}, get_array(submission))
             words = (word.text for command in iter_commands(submission) for word in command.words)
@@ -123,11 +116,6 @@ async def attach_files(
         hint = git_ignored.format_paths("--in", omitted)
         notify(options, f"note: {git_ignored.describe(omitted)}; if the task needs that: {hint}")
     return replace(submission, files=files)
-
-
-def _may_download_here(local: LocalFiles) -> bool:
-    """Return whether the outputs go to the current directory, or to one that a later ``result`` chooses."""
-    return not local.into or os.path.realpath(local.into) == os.getcwd()
 
 
 def _has_task_without_files(submission: Submission, names: Iterable[str]) -> bool:

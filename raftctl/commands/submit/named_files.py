@@ -14,7 +14,6 @@ from raftctl.base.git_ignore import GitIgnore
 from raftctl.base.text import sanitize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.client.blobs.download_history import DownloadHistory
 from raftctl.client.blobs.inputs import glob_paths, is_renamed
 from raftctl.client.submission import Submission, get_array
 from raftctl.commands.submit.command_words import Word, iter_all_words, split_command
@@ -64,7 +63,7 @@ def find_named_files(
     Args:
         submission: its `inputs` are only the upstream ones.
         inputs: the files that ``--in`` names.
-        list_project: returns the names in the project, if there is one. It is called repeatedly.
+        list_project: returns the names in the project, if there is one.
 
     Raises:
         UsageError: a file must not be uploaded implicitly, or the task would lack its program.
@@ -75,7 +74,7 @@ def find_named_files(
     has_warned = False
     all_words = [word.path for word in iter_all_words(submission.args)]
     supplied = set(map(without_index, inputs))
-    for command, word, name in _iter_missing(submission, inputs, list_project):
+    for command, word, name in _iter_missing(submission, inputs, cache(list_project)):
         patterns = [os.path.normpath(pattern) for pattern in command.outputs if pattern]
         if (name in patterns and not word.is_input) or any(fnmatchcase(name, text) for text in upstream):
             continue
@@ -110,34 +109,6 @@ def find_named_files(
             found[
                 check_name(name) if command.array_index is None else name_for_index(command.array_index, name)
             ] = Path(name)
-    return found
-
-
-def find_existing_outputs(
-    submission: Submission, inputs: Mapping[str, Path], list_project: Callable[[], Container[str]]
-) -> dict[str, Path]:
-    """Return the user's own files that a literal ``--out`` names. The arguments are as for `find_named_files`.
-
-    The program may update such a file, so without the upload, the download would replace it with only the new part. A
-    file that an earlier task created is omitted, because ``gzip`` or ``make`` would not write it again.
-    """
-    array, history = get_array(submission), DownloadHistory()
-    overwritten = [word.path for word in iter_all_words(submission.args) if word.is_overwritten]
-    indexes = list(map(array.index_at, range(min(array.size, MAX_CHECKED_TASKS)))) if array else [None]
-    writers = defaultdict[str, set[int | None]](set)
-    for index in indexes:
-        outputs = set(map(os.path.normpath, _fill_words(submission.outputs, submission, index)))
-        for name in outputs.difference(map(os.path.normpath, _fill_words(overwritten, submission, index))):
-            writers[name].add(index)
-    found = {}
-    for name, (index, *others) in writers.items():
-        # The files of several tasks are downloaded elsewhere, and a download replaces a symlink but not its target.
-        # Lenient: the download reports an inaccessible directory.
-        if others or not os.path.isfile(name) or os.path.islink(name) or history.is_unmodified(Path(name)):
-            continue
-        key = check_name(name) if index is None else name_for_index(index, name)
-        if not (_is_supplied(name, inputs) or _is_supplied(key, inputs) or name in list_project()):
-            found[key] = Path(name)
     return found
 
 

@@ -40,7 +40,7 @@ MATCHING_CASES = {
     "other modes": "copy_out '*' 'for m in 400 444 640 604 700 711 750; do touch $m; chmod $m $m; done'",
     "private directories": "copy_out d 'mkdir -m 750 d; mkdir -m 700 d/e d/empty; touch d/e/f'",
     "private directories as input": "mkdir -m 700 d d/e; touch d/e/f; copy_in d 'stat -c %a d d/e'",
-    "private file over a public one": "echo old > f; copy_out f ': > f; chmod 600 f'",
+    "private file over a public one": "echo old > f; copy_out f 'touch f; chmod 600 f'",
     "file mtime": "copy_out f 'touch -d @1000000000.123456789 f'; stat -c %y f",
     "extreme mtimes": "copy_out '*' 'mkdir d; for t in 0 -1.5 4000000000; do touch -d @$t f$t d/f$t; done'",
     "nested file mtime": "copy_out d 'mkdir d; touch -d @1000000000 d/f'",

@@ -69,13 +69,9 @@ def list_uploads(cluster: ThreadedCluster, task_id: str = "t1") -> list[str]:
         ("--in a.txt 'cat *.txt'", ["a.txt"]),
         ("--in data 'cat data/x.csv */y.csv'", ["data/"]),
         ("--each d=data --in {d} cat data/x.csv", ["data/"]),
-        ("--in .env --out out.log tool .env out.log", [".env", "out.log"]),
-        ("--out b.txt cp a.txt b.txt", ["a.txt", "b.txt"]),
-        ("--out ./b.txt --out data/x.csv --out data --out out.log tool", ["b.txt", "data/x.csv", "out.log"]),
-        ("--out outside --out new.txt tool", []),
-        ("--each n=a --out {n}.txt tool", ["a.txt"]),
-        ("--each n=a --out {n}.txt 'tool > {n}.txt'", []),
-        ("--array 1-2 --out b.txt tool", []),
+        ("--in .env --out out.log tool .env out.log", [".env"]),
+        ("--out b.txt cp a.txt b.txt", ["a.txt"]),
+        ("--out b.txt 'tool -o b.txt && cat b.txt'", []),
         ("'cd data && cat x.csv a.txt | wc -l'", ["data/x.csv"]),
         ("'cd data; tool --table=x.csv ../a.txt; cd ..; cat b.txt'", ["a.txt", "b.txt", "data/x.csv"]),
         ("'(cd data && cat x.*); cat a.txt; (cd data && cat y.csv)'", ["a.txt", "data/x.csv", "data/y.csv"]),
@@ -117,7 +113,7 @@ def test_named_files_are_uploaded(
         ("cat .env", ["--in .env", "--out .env"]),
         ("'cat *.log'", ["git ignores", "--in out.log", "--out out.log"]),
         ("cat outside", ["symlink", "--in outside"]),
-        ("--out '*.log' 'date >> out.log'", ["git ignores", "--in out.log"]),
+        ("--out out.log 'date >> out.log'", ["git ignores", "--in out.log"]),
         ("--out '*' ./run.sh", ["--in run.sh"]),
         ("--in TOP/ref/g.fa cat TOP/ref/g.fa", ["try: g.fa"]),
         ("--in TOP/ref/g.fa --env REF=TOP/ref/g.fa tool", ["try: g.fa"]),
@@ -160,21 +156,6 @@ def test_rerun_does_not_upload_its_earlier_output(
     result = cli(*split(line))
     assert result.code == 0, result.err
     assert list_uploads(cluster) == expected
-
-
-def test_output_is_uploaded_only_while_it_is_the_users_own_file(
-    cli: CliRunner, cluster: ThreadedCluster
-) -> None:
-    def run() -> list[str]:
-        task_id = cli(*split("-q --out r.csv tool -o r.csv")).out.strip()
-        cluster.finish_task(task_id, files={"r.csv": task_id.encode()})
-        assert cli("result", task_id, "--into", ".").code == 0
-        assert Path("r.csv").read_text() == task_id
-        return list_uploads(cluster, task_id)
-
-    assert [run(), run()] == [[], []]
-    Path("r.csv").write_text("edited")
-    assert [run(), run()] == [["r.csv"], ["r.csv"]]
 
 
 def test_nothing_is_uploaded_to_a_shared_directory(cli: CliRunner, cluster: ThreadedCluster) -> None:
