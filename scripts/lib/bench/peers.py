@@ -32,6 +32,8 @@ TIMEOUT_S = 900.0
 MARKER_VARIABLE = "RAFT_BENCH"
 """Environment variable inherited by all processes of the system under test, used to find them for cleanup."""
 NO_TELEMETRY = {"RAY_USAGE_STATS_ENABLED": "0", "DO_NOT_TRACK": "1", "OTEL_SDK_DISABLED": "true"}
+LOOPBACK_ONLY = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+"""Stops Ray from looking for a route to a public address, which it does to choose its own."""
 ISOLATE = (
     *("unshare", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc"),
     *(("--map-current-user", "--keep-caps") if os.geteuid() else ()),
@@ -205,6 +207,7 @@ def run_round(
         environment = {
             **{key: value for key, value in os.environ.items() if not key.startswith(("RAFTCTL_", "RAFTD_"))},
             **NO_TELEMETRY,
+            **LOOPBACK_ONLY,
             "PATH": runner.path,
             "PYTHONPATH": runner.python_path,
             "HOME": home,
