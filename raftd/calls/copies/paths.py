@@ -6,8 +6,10 @@ import errno
 import os
 import posix
 import re
+import sys
 from collections.abc import Sequence
 from pathlib import PurePath
+from traceback import walk_stack
 from typing import IO, Any
 from weakref import WeakSet
 
@@ -19,6 +21,12 @@ from raftd.tasks.context import AttemptCancelled
 
 class Discarded(AttemptCancelled):
     """Stops a call whose attempt is discarded, because it used a file that its copy lacks."""
+
+
+def _skip_source_lookup(path: str) -> None:
+    """Raise FileNotFoundError if Python is looking for the source lines of a traceback or a warning."""
+    if any(frame.f_globals.get("__name__") == "linecache" for frame, _ in walk_stack(sys._getframe())):
+        raise FileNotFoundError(errno.ENOENT, "it is not shared", path)
 
 
 class CallPaths:
@@ -73,6 +81,7 @@ class CallPaths:
             return path
         if (name := self._name_of(path)) is None:
             if operation not in ("lstat", "readlink") and self._escapes(path, operation):
+                _skip_source_lookup(path)
                 self.outside = self.outside or os.path.relpath(path, self._tree.root)
                 raise Discarded(f"{path} is outside the shared directory")
             return path
@@ -104,6 +113,7 @@ class CallPaths:
         if operation in ("listdir", "scandir") and name in stubs.directories:
             used = name
         if used:
+            _skip_source_lookup(name)
             self.unshared.add(used)
             raise Discarded(f"{used} is not shared")
 

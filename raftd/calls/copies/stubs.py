@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from raftd.calls.sharing.entries import iter_parents
-from raftd.tasks.failure import NotStarted
 
 _NEVER = 0, 0
 
@@ -92,7 +91,8 @@ class Stubs:
         with suppress(OSError):  # the system has no such directory
             if loop := _create_loop(self._make_fallback()):
                 return loop
-        raise NotStarted("neither this node's data directory nor /dev/shm records access times")
+        # As on macOS. Native code then only gets ELOOP, and Python's file functions still detect a use.
+        return f"{self._directory}/loop"
 
 
 def _read_access_time(path: str) -> Iterable[float]:
