@@ -154,6 +154,7 @@ class _Listing:
 
     def __next__(self) -> Any:
         entry = next(self._entries)
+        # Lenient: a directory entry knows its type.
         stub = self._observer.find_stub(os.fsdecode(entry.path)) if entry.is_symlink() else None
         return entry if stub is None else _StubEntry(entry, stub)
 

@@ -26,6 +26,7 @@ _SDK_DEPENDENCIES = {
     "cryptography",
     "google.protobuf",
     "grpc",
+    "inotify_simple",
     "grpc_health",
     "grpc_reflection",
     "grpc_tools",

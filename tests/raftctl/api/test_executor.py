@@ -141,6 +141,13 @@ def test_executor_options_apply_to_tasks(cluster: ThreadedCluster, task_runner: 
     assert cluster.tasks["t1"].retries == 2
 
 
+def test_map_rejects_outputs_that_nobody_could_download(cluster: ThreadedCluster) -> None:
+    with RaftExecutor(cluster=cluster.endpoints, outputs="*.png") as executor:
+        with pytest.raises(TypeError, match="output files"):
+            executor.map(abs, [1])
+        assert not cluster.tasks
+
+
 def test_pool_rejects_outputs_that_nobody_could_download(cluster: ThreadedCluster) -> None:
     with pytest.raises(TypeError, match="output files"):
         Pool(cluster=cluster.endpoints, outputs="*.png")
