@@ -38,7 +38,6 @@ def nodes(small_cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> lis
     """Make the cluster this process's default, and return its node names."""
     for key, value in small_cluster.environment.items():
         monkeypatch.setenv(key, value)
-    monkeypatch.setattr("raftctl.calls.wait_monitor.STALL_S", 3.0)  # the in-process harness raises it
     return sorted(small_cluster.nodes())
 
 

@@ -21,10 +21,10 @@ from tests.support import ROOT
 
 
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest) -> Iterator[ThreadedCluster]:
+def cluster(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[ThreadedCluster]:
     """Yield a cluster with the single member n1. Customize it with ``@pytest.mark.cluster(3, slots=1)``."""
     mark = request.node.get_closest_marker("cluster", pytest.mark.cluster.mark)
-    with ThreadedCluster(*mark.args, **mark.kwargs) as cluster:
+    with ThreadedCluster(*mark.args, patch=monkeypatch, **mark.kwargs) as cluster:
         yield cluster
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Self, TypeVar
 
+import pytest
 from msgspec.structs import replace
 
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -64,12 +65,22 @@ class ThreadedCluster:
 
     Args:
         passes_files: whether the nodes pass large blobs as files, like a local cluster in ``path``.
+        patch: the test's ``monkeypatch``, if that overrides any of the harness's patches. Undoing two sets of patches
+            out of order would leave the harness's values behind.
         settings: ``NodeConfig`` fields for all nodes. By default, a node has two slots and allows all task kinds.
     """
 
     token = TOKEN
 
-    def __init__(self, size: int = 1, *, passes_files: bool = False, **settings: Any) -> None:
+    def __init__(
+        self,
+        size: int = 1,
+        *,
+        passes_files: bool = False,
+        patch: pytest.MonkeyPatch | None = None,
+        **settings: Any,
+    ) -> None:
+        self._patch = patch
         self._passes_files = passes_files
         self.nodes: dict[str, Node] = {}
         self._addresses = {f"n{number}": f"127.0.0.1:{free_port()}" for number in range(1, size + 1)}
@@ -85,7 +96,7 @@ class ThreadedCluster:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             self.path = Path(stack.enter_context(TemporaryDirectory(prefix="nodes-")))
-            stack.enter_context(ignore_machine_load(self.nodes))
+            ignore_machine_load(self.nodes, self._patch or stack.enter_context(pytest.MonkeyPatch.context()))
             closing = asyncio.Event()
             thread = threading.Thread(target=self._serve, args=(closing,), name="cluster")
             thread.start()

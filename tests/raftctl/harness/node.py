@@ -40,9 +40,8 @@ MIN_RPC_TIMEOUT_S = 20.0
 _registry = cache(registry.load)
 
 
-@contextmanager
-def ignore_machine_load(nodes: Mapping[str, Node]) -> Iterator[None]:
-    """Make these nodes and their clients insensitive to machine load during the block."""
+def ignore_machine_load(nodes: Mapping[str, Node], patch: pytest.MonkeyPatch) -> None:
+    """Make these nodes and their clients insensitive to machine load, until `patch` is undone."""
     call_node, query_directly = ChannelPool.call_node, ClusterProbe._query_directly
 
     def extend(address: str, timeout_s: float) -> float:
@@ -66,33 +65,31 @@ def ignore_machine_load(nodes: Mapping[str, Node]) -> Iterator[None]:
     ) -> Res:
         return await call_node(self, address, pick, request, extend(address, timeout_s), worker)
 
-    with pytest.MonkeyPatch.context() as patch:
-        # A short timeout would occasionally expire before a healthy node responds.
-        patch.setattr(ChannelPool, "call_node", call_with_min_timeout)
-        patch.setattr(ClusterProbe, "_query_directly", query_with_min_timeout)
-        # A slow first response would extend the timeouts for hanging nodes.
-        patch.setattr("raftctl.client.routing.latency.ROUND_TRIPS", 0)
-        # A leader would step down after a slow write or a process stall during a write.
-        patch.setattr("raftd.node.role.STALL_MS", LONG_MS)
-        patch.setattr("raftd.node.startup.DISK_STALL_MS", LONG_MS)
-        # `doctor` would add notes.
-        patch.setattr("raftd.services.context.load_per_core", lambda: 0.5)
-        patch.setattr("raftd.monitoring.measurements.RECENT_HEARTBEATS", 0)
-        # Tests do not wait for the disk.
-        patch.setattr("os.fsync", lambda _: None)
-        patch.setattr("raftd.base.durability._syncfs", lambda _: None)
-        patch.setattr("os.fdatasync", lambda _: None, raising=False)
-        # A leaderless node responds just before the RPC deadline, and on a busy machine would miss it.
-        patch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.0)
-        # Commands would warn that the nodes are slow.
-        patch.setattr("raftd.node.clock.LoopLag.max_ms", 0.0)
-        patch.setattr("raftctl.client.reads.health.SLOW_FSYNC_MS", LONG_MS)
-        # After two seconds, commands would add a "LAST SEEN" column or print a waiting notice.
-        patch.setattr("raftctl.views.status.LAST_SEEN_WARNING_MS", LONG_MS)
-        patch.setattr("raftctl.commands.submit.stdin._NOTICE_DELAY_S", LONG_MS / 1000)
-        patch.setattr("raftctl.commands.waiting.follow._PENDING_NOTICE_DELAY_S", LONG_MS / 1000)
-        patch.setattr("raftctl.calls.wait_monitor.STALL_S", LONG_MS / 1000)
-        yield
+    # A short timeout would occasionally expire before a healthy node responds.
+    patch.setattr(ChannelPool, "call_node", call_with_min_timeout)
+    patch.setattr(ClusterProbe, "_query_directly", query_with_min_timeout)
+    # A slow first response would extend the timeouts for hanging nodes.
+    patch.setattr("raftctl.client.routing.latency.ROUND_TRIPS", 0)
+    # A leader would step down after a slow write or a process stall during a write.
+    patch.setattr("raftd.node.role.STALL_MS", LONG_MS)
+    patch.setattr("raftd.node.startup.DISK_STALL_MS", LONG_MS)
+    # `doctor` would add notes.
+    patch.setattr("raftd.services.context.load_per_core", lambda: 0.5)
+    patch.setattr("raftd.monitoring.measurements.RECENT_HEARTBEATS", 0)
+    # Tests do not wait for the disk.
+    patch.setattr("os.fsync", lambda _: None)
+    patch.setattr("raftd.base.durability._syncfs", lambda _: None)
+    patch.setattr("os.fdatasync", lambda _: None, raising=False)
+    # A leaderless node responds just before the RPC deadline, and on a busy machine would miss it.
+    patch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.0)
+    # Commands would warn that the nodes are slow.
+    patch.setattr("raftd.node.clock.LoopLag.max_ms", 0.0)
+    patch.setattr("raftctl.client.reads.health.SLOW_FSYNC_MS", LONG_MS)
+    # After two seconds, commands would add a "LAST SEEN" column or print a waiting notice.
+    patch.setattr("raftctl.views.status.LAST_SEEN_WARNING_MS", LONG_MS)
+    patch.setattr("raftctl.commands.submit.stdin._NOTICE_DELAY_S", LONG_MS / 1000)
+    patch.setattr("raftctl.commands.waiting.follow._PENDING_NOTICE_DELAY_S", LONG_MS / 1000)
+    patch.setattr("raftctl.calls.wait_monitor.STALL_S", LONG_MS / 1000)
 
 
 class PausableLeadership(Leadership):

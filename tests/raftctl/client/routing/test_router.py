@@ -116,9 +116,9 @@ async def test_long_lived_client_discovers_new_members(
         assert cluster.rpc_count("Members") == 0
 
         # Make exactly one membership refresh due.
-        monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
-        await send_cancel(client)
-        monkeypatch.undo()
+        with monkeypatch.context() as patch:
+            patch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
+            await send_cancel(client)
         await send_cancel(client)
         assert cluster.rpc_count("Members") == 1
 

@@ -99,8 +99,10 @@ async def test_upload_is_retried_if_half_close_fails(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Simulate gRPC's error for a connection that breaks at exactly this point.
+    done_writing = grpc.aio._call.StreamUnaryCall.done_writing
+
     async def fail_once(_: object) -> None:
-        monkeypatch.undo()
+        monkeypatch.setattr("grpc.aio._call.StreamUnaryCall.done_writing", done_writing)
         cluster.make_leader("n3")
         cluster.stop("n2")
         raise grpc.aio.InternalError("Failed grpc_call_start_batch")
