@@ -5,6 +5,8 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import update_wrapper
@@ -31,6 +33,9 @@ _DESTRUCTIVE_FUNCTIONS = {
 
 _IMPORTER = "importlib._bootstrap"
 
+_THREAD_JOIN_S = 1.0
+"""How long the import's threads may delay the exit. This counts towards the grace period."""
+
 # Every process imports modules anyway, and the other two touch only files that they have created.
 _TRUSTED_MODULES = frozenset((_IMPORTER, "multiprocessing.heap", "tempfile"))
 
@@ -45,6 +50,7 @@ def import_main(main: ModuleType, setup: Setup) -> None:
         with ExitStack() as stack:
             if not is_requested:
                 stack.enter_context(_FileGuard().installed())
+                stack.enter_context(_with_daemon_threads())
                 stack.enter_context(_without_exit_handlers(main))
                 if (program := entered()[1]) and program.forwarding:
                     stack.enter_context(_without_log_handlers())
@@ -85,6 +91,30 @@ def _without_exit_handlers(main: ModuleType) -> Iterator[None]:
     with _patched(atexit, "register", register_unless_main):
         yield
     is_active = False  # modules may have imported the patched function by name
+
+
+@contextmanager
+def _with_daemon_threads() -> Iterator[None]:
+    """Join new threads only briefly at exit. The code that would stop them is under the guard, and never runs here."""
+    start = threading.Thread.start
+    threads: list[threading.Thread] = []
+
+    def start_as_daemon(thread: threading.Thread) -> None:
+        was_daemon, thread.daemon = thread.daemon, True
+        start(thread)
+        if not was_daemon:
+            threads.append(thread)
+
+    def join() -> None:
+        deadline_s = time.monotonic() + _THREAD_JOIN_S
+        for thread in threads:
+            thread.join(deadline_s - time.monotonic())
+
+    try:
+        with _patched(threading.Thread, "start", start_as_daemon):
+            yield
+    finally:
+        atexit.register(join)
 
 
 @contextmanager
