@@ -13,8 +13,9 @@ from collections import Counter
 from functools import cache
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeGuard
 
+from raftctl.calls.capture.writes import parse
 from raftd.base.paths import is_file
 from raftd.environment.user_modules import is_installed
 
@@ -145,14 +146,12 @@ def _find_top_level_frame() -> FrameType | None:
 @cache
 def _list_guards(source: bytes) -> list[ast.If]:
     """Return the top-level ``if __name__ == "__main__"`` statements."""
-    try:
-        with warnings.catch_warnings(action="ignore"):  # running it has issued them
-            statements = ast.parse(source).body
-    except (SyntaxError, ValueError):  # a compiled file, or one that is being edited
-        return []
-    return [
-        node for node in statements if isinstance(node, ast.If) and ast.unparse(node.test) in _GUARD_TESTS
-    ]
+    return [node for node in parse(source) if is_guard(node)]
+
+
+def is_guard(node: ast.AST) -> TypeGuard[ast.If]:
+    """Return whether a statement is ``if __name__ == "__main__"``."""
+    return isinstance(node, ast.If) and ast.unparse(node.test) in _GUARD_TESTS
 
 
 @cache

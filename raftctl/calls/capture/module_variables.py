@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import ast
 import sys
-import warnings
 from collections.abc import Mapping
-from functools import lru_cache
+from functools import cache, lru_cache
+from traceback import walk_stack
 from types import BuiltinFunctionType, ModuleType
 from typing import Any
 
+from raftctl.calls.capture import writes
+from raftctl.calls.capture.main_file import is_guard
 from raftd.calls.pickling import module_index, pickles
 from raftd.calls.pickling.generators import is_generator
 from raftd.calls.pickling.module_index import read_variable
@@ -36,11 +38,25 @@ class ModuleVariables:
         self.is_updated = dict(inherited)
         self.targets: set[Place] = set()
         self._dotted_targets: set[tuple[str, ...]] = set()
+        self._sources: list[tuple[str | bytes, bool]] = []
         self._homes: dict[int, Place] = {}  # by id
 
-    def add_source(self, source: str | bytes) -> None:
-        """Note the assignments in the main file, or in a notebook cell."""
+    def add_source(self, source: str | bytes, *, is_imported: bool = False) -> None:
+        """Note the assignments in the main file, which the interpreters may import, or in a notebook cell."""
         self._dotted_targets.update(_list_targets(source))
+        self._sources.append((source, is_imported))
+
+    def is_replaced(self, place: Place) -> bool:
+        """Return whether the program rebinds a place in code that the interpreters' imports do not run."""
+        variables = vars(sys.modules["__main__"])
+        frames = walk_stack(None)
+        running = {frame.f_code.co_name for frame, _ in frames if frame.f_globals is variables}
+        scopes = [scope for source in self._sources for scope in _list_scopes(*source)]
+        for first, *names in writes.list_assigned(scopes, running):
+            target = _resolve_target(variables.get(first), names)
+            if place == (target or ("__main__", first, *names)):
+                return True
+        return False
 
     def scan(self, variables: Mapping[str, Any]) -> list[Place]:
         """Look for further ones, given the main file's variables. Return those that were found."""
@@ -60,7 +76,7 @@ class ModuleVariables:
                 found[self._homes[id(value)]] = True
         for first, *names in self._dotted_targets:
             if target := _resolve_target(variables.get(first), names):
-                place, is_partial = target
+                place, is_partial = target[:2], len(target) > 2
                 self.targets.add(place)
                 found[place] = is_partial and found.get(place, True)
         added = [place for place in found if place not in self.is_updated]
@@ -93,15 +109,15 @@ def _holds_settings(home: Place, value: object) -> bool:
     return has_state and not (is_function or is_generator(value) or home[0] in _PROCESS_MODULES)
 
 
-def _resolve_target(owner: Any, names: list[str]) -> tuple[Place, bool] | None:
-    """Return the variable of the user's modules that an assignment changes, and whether only a part of it."""
+def _resolve_target(owner: Any, names: list[str]) -> Place | None:
+    """Return the variable of the user's modules that an assignment changes, followed by any names within it."""
     if isinstance(owner, type) and owner.__module__ not in pickles.MAIN_NAMES:
         owner, names = sys.modules.get(owner.__module__), [owner.__qualname__, *names]
-    for position, name in enumerate(names, 1):
+    for position, name in enumerate(names):
         if type(owner) is not ModuleType or not own_places(owner) or not name.isidentifier():
             break
         if type(vars(owner).get(name)) is not ModuleType:
-            return (owner.__name__, name), position < len(names)
+            return owner.__name__, *names[position:]
         owner = vars(owner)[name]
     return None
 
@@ -109,14 +125,18 @@ def _resolve_target(owner: Any, names: list[str]) -> tuple[Place, bool] | None:
 @lru_cache(maxsize=1)
 def _list_targets(source: str | bytes) -> list[tuple[str, ...]]:
     """Return the dotted names that the code assigns to. An item counts as a further name."""
-    try:
-        with warnings.catch_warnings(action="ignore"):  # compiling it has issued them
-            nodes = list(ast.walk(ast.parse(source)))
-    except (SyntaxError, ValueError):  # a cell that never ran
-        return []
+    nodes = (node for statement in writes.parse(source) for node in ast.walk(statement))
     stores = (node for node in nodes if isinstance(node, ast.Attribute | ast.Subscript))
     return [
         tuple(ast.unparse(node).replace("[", ".[").split("."))
         for node in stores
         if not isinstance(node.ctx, ast.Load)
     ]
+
+
+@cache
+def _list_scopes(source: str | bytes, is_imported: bool) -> list[writes.Scope]:
+    """Return the scopes of the code. The top level omits what the interpreters run themselves."""
+    statements = writes.parse(source)
+    top_level, *functions = writes.list_scopes(statements)
+    return [writes.list_scopes(filter(is_guard, statements))[0] if is_imported else top_level, *functions]

@@ -46,10 +46,14 @@ class RecordWriter:
 
     Args:
         find_home: returns the module's variable that holds an object, given its id.
+        is_replaced: returns whether the object that an import puts in a place cannot stand in for an unpicklable one.
     """
 
-    def __init__(self, find_home: Callable[[int], Place | None]) -> None:
+    def __init__(
+        self, find_home: Callable[[int], Place | None], is_replaced: Callable[[Place], bool]
+    ) -> None:
         self._find_home = find_home
+        self._is_replaced = is_replaced
         self._numbers = count()
         self._picklers: dict[
             int, LinkPickler
@@ -79,6 +83,7 @@ class RecordWriter:
             pickler = LinkPickler(
                 file, find_link, provided, value if is_home else None, is_lenient=is_lenient
             )
+            pickler.describes_kinds = not (is_lenient and self._is_replaced(place))
             try:
                 pickler.dump(value)
             except (Exception, SystemExit) as error:  # custom pickling code can raise anything
@@ -89,7 +94,7 @@ class RecordWriter:
                     break
                 message = not_sent_message(f"{name} cannot be pickled: {error}")
                 if is_opaque(value):
-                    kind = describe_kind(value)
+                    kind = "" if self._is_replaced(place) else describe_kind(value)
                     break
             else:
                 self._picklers[number] = pickler

@@ -17,6 +17,7 @@ from typing import Any
 from msgspec import msgpack
 
 from raftctl.calls.capture import main_file
+from raftctl.calls.capture.accumulators import find_accumulators
 from raftctl.calls.capture.main_module import MAIN_TRACKER
 from raftctl.calls.capture.module_variables import ModuleVariables
 from raftctl.calls.capture.modules import MODULE_TRACKER
@@ -65,6 +66,7 @@ class SnapshotTracker:
         snapshot, blobs: what the runtime environment holds, and its blobs by digest.
         patch, patch_key: the encrypted difference between that and the current snapshot, if any, and its key.
         checksums: see ``MainProgram.checksums``.
+        accumulators: see ``Setup.accumulators``.
     """
 
     def __init__(
@@ -72,7 +74,7 @@ class SnapshotTracker:
     ) -> None:
         main = vars(sys.modules["__main__"])
         modules = ModuleVariables({} if entered()[1] is None else PROCESS.restore_module_variables())
-        modules.add_source(main_file.read_source())
+        modules.add_source(main_file.read_source(), is_imported=late_names is not None)
         self.variables = Variables(
             modules,
             _ipython_names(main),
@@ -83,6 +85,7 @@ class SnapshotTracker:
         self.snapshot, self.blobs = Snapshot(epoch=-1), dict[str, bytes]()
         self.patch, self.patch_key = "", cipher.new_key()
         self.checksums: dict[str, dict[str, int]] = {}
+        self.accumulators: tuple[str, ...] = ()
         self._has_initializer, self._is_strict = has_initializer, is_strict
         self._is_shared = is_shared
         self._reach = Reach()
@@ -152,8 +155,11 @@ class SnapshotTracker:
                 self.snapshot, self.blobs, self.patch = snapshot, blobs, ""
             self._version = self.variables.version
         if self._has_stale_checksums or self.checksums.keys() != MODULE_TRACKER.checked_modules.keys():
-            if (checksums := self._read_checksums()) != self.checksums:
-                self.checksums = checksums
+            checksums = self._read_checksums()
+            places = [(module, name) for module in checksums for name in checksums[module]]
+            accumulators = find_accumulators(places, self._reach) if self._is_strict else ()
+            if (checksums, accumulators) != (self.checksums, self.accumulators):
+                self.checksums, self.accumulators = checksums, accumulators
             self._has_stale_checksums = False
 
     def _read_checksums(self) -> dict[str, dict[str, int]]:

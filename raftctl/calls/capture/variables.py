@@ -99,7 +99,7 @@ class Variables:
         self._named: set[Place] = set()  # in this epoch
         self._generators: set[Place] = set()  # named in these processes, which continue with their own copies
         self._large_imports: set[Place] = set()  # named once. New processes would silently lack them
-        self._writer = RecordWriter(modules.find_home)
+        self._writer = RecordWriter(modules.find_home, modules.is_replaced)
         self._owners: dict[int, Place] = {}  # the variable of each record, by number
         self._known_modules: Collection[str] = ()  # those that earlier calls may have imported
         self._verified: set[Place] = set()  # compared or captured by the current `update`

@@ -187,6 +187,9 @@ class VariablePickler(pickles.Pickler):
         provided: see ``Snapshot.provided``.
         root: an object to copy even if it belongs to a library.
         is_lenient: whether to replace each library's object that cannot be pickled by `NotSent`.
+
+    Attributes:
+        describes_kinds: whether such a `NotSent` has a ``kind``.
     """
 
     def __init__(
@@ -194,6 +197,7 @@ class VariablePickler(pickles.Pickler):
     ) -> None:
         super().__init__(file)
         self.root = root
+        self.describes_kinds = True
         self._provided = provided
         self._is_lenient = is_lenient
         self._named_ids: set[int] = set()
@@ -230,7 +234,7 @@ class VariablePickler(pickles.Pickler):
             self._named_ids.add(id(value))
             return getattr, (sys.modules[home[0]], home[1])
         if self._is_lenient and is_opaque(value) and (error := _find_pickling_error(value)):
-            return NotSent, (not_sent_message(error), describe_kind(value))
+            return NotSent, (not_sent_message(error), describe_kind(value) if self.describes_kinds else "")
         if str(cls.__module__).startswith("raftctl.") and not issubclass(
             cls, Struct | BaseException | tuple | str
         ):

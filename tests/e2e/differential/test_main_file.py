@@ -21,6 +21,12 @@ FORK, SPAWN = map(multiprocessing.get_context, ("fork", "spawn"))
 
 LIBRARY = "MODE = 'default'\ndef configure(mode):\n global MODE; MODE = mode"
 
+STORE = """
+import sqlite3, types
+DB, TOP, HOLDER = sqlite3.connect(""), sqlite3.connect(""), types.SimpleNamespace(db=sqlite3.connect(""))
+class Table: db = sqlite3.connect("")
+"""
+
 PROGRAMS = {
     "top level configures a library, unless the pool forks": (
         """
@@ -115,6 +121,43 @@ PROGRAMS = {
         """
         call(set_up)
         assert os.listdir(WORK) == ["exited"]
+        """,
+    ),
+    "threads of the top level may finish their work, but do not block shutdown": (
+        """
+        import threading
+        STOP = threading.Event()
+        def flush():
+            threading.main_thread().join()
+            os.mkdir(f"flushed-{os.getpid()}")
+        threading.Thread(target=STOP.wait).start()
+        threading.Thread(target=flush).start()
+        """,
+        """
+        assert os.path.exists(f"flushed-{call(os.getpid)}")
+        STOP.set()
+        """,
+    ),
+    "connection that the program has replaced raises": (
+        """
+        import sqlite3, store, types
+        def connect(): return sqlite3.connect(":memory:")
+        def open_top(): store.TOP = connect()
+        def open_own(): store.DB = connect()
+        def replace():
+            global OWN
+            OWN, store.Table.db = connect(), connect()
+        def query(get): return get().execute("select 1").fetchone()
+        OWN = connect()
+        open_top()
+        """,
+        """
+        store.DB, store.HOLDER = connect(), types.SimpleNamespace(db=connect())
+        replace()
+        for get in lambda: store.DB, lambda: store.HOLDER.db, lambda: store.Table.db, lambda: OWN:
+            for context in None, FORK: assert "was not sent" in error_of(query, get, mp_context=context)
+        assert call(query, lambda: store.TOP) == call(query, lambda: store.DB, initializer=open_own) == (1,)
+        assert "was not sent" in error_of(query, lambda: store.TOP, mp_context=FORK)
         """,
     ),
     "log records reach the program's current handlers": (
@@ -218,7 +261,7 @@ def run(top_level: str, guarded: str, directory: Path, environment: dict[str, st
     """Run a program. In its guarded part, a line that starts with ``@@`` follows the guard."""
     body = textwrap.indent(textwrap.dedent(guarded), "    ").replace("    @@", "")
     main = f"{PRELUDE}{textwrap.dedent(top_level)}\nif __name__ == '__main__':\n{body}"
-    files = {"main.py": main, "config.py": "LR = 1", "site-packages/library.py": LIBRARY}
+    files = {"main.py": main, "config.py": "LR = 1", "store.py": STORE, "site-packages/library.py": LIBRARY}
     run_program(directory, files, CLUSTER, environment)
 
 
