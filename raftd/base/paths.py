@@ -17,6 +17,14 @@ LOST_AND_FOUND = "lost+found"
 """A directory that only root can read, at the top of even a fresh ext4 volume."""
 
 
+def current_directory() -> str:
+    """Return the working directory, or an empty string if it was deleted."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return ""
+
+
 def is_noexec(path: _Path) -> bool:
     """Return whether a path is known to be on a file system that is mounted with ``noexec``. Linux only."""
     try:

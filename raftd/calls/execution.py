@@ -61,6 +61,7 @@ def run_call(ctx: TaskContext) -> bytes:
         if is_first_call:
             RUNNING.leftovers.reset()  # what the initializer started is meant to last
         function, positional, keywords = PROCESS.load(ctx.payload)
+        RUNNING.leave_deleted_directory()
         try:
             result = invoke(function, *positional, **keywords)
         finally:

@@ -3,12 +3,14 @@
 That code is reached through pickles, which cannot pass it an argument. So each process has one record, `RUNNING`.
 """
 
+import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from io import FileIO, RawIOBase
 from pathlib import Path
 from typing import Protocol
 
+from raftd.base.paths import current_directory
 from raftd.tasks.context import current_context
 
 
@@ -43,6 +45,7 @@ class RunningCall:
         open_cached: the interpreter's ``InputCache.open``.
         copy: the private copy that it runs in, if any.
         outcomes: whether each call in a chunk succeeded.
+        has_optional_directory: whether the working directory is inherited only if it exists, as a parent task's is.
     """
 
     def __init__(self) -> None:
@@ -50,6 +53,12 @@ class RunningCall:
         self.open_cached: Callable[[str, Callable[[str], Path]], RawIOBase] | None = None
         self.copy: CallCopy | None = None
         self.outcomes: tuple[bool, ...] = ()
+        self.has_optional_directory = False
+
+    def leave_deleted_directory(self) -> None:
+        """Move to a private directory if the parent task has finished during this call's imports or initializer."""
+        if self.has_optional_directory and not current_directory():
+            os.chdir(current_context().workdir)
 
     def open_input(self, digest: str) -> RawIOBase:
         """Open an input blob, which consecutive attempts may have cached."""

@@ -219,6 +219,28 @@ def test_function_returns_once_its_unread_map_is_sent(cluster: ProcessCluster) -
     wait_until(lambda: len(list(directory.iterdir())) == 50, 20, "every item has run")
 
 
+def test_nested_call_gets_its_own_directory_if_its_parents_is_deleted_during_setup(
+    cluster: ProcessCluster,
+) -> None:
+    started = cluster.home / "initializing"
+
+    def wait_for_deletion() -> None:
+        inherited = Path.cwd()
+        started.touch()
+        wait_until(lambda: not inherited.exists(), 60, "the parent's directory to be deleted")
+
+    def parent() -> None:
+        Path("scratch").touch()  # an untouched directory would be reused
+        executor = RaftExecutor(require={"at": "w1"}, initializer=wait_for_deletion)
+        executor.submit(os.getcwd)
+        wait_until(started.exists, 60, "the initializer to start")
+
+    with Client(cluster.endpoints()) as client:
+        client.with_options(require={"at": "n1"}, cwd="private").call(parent).result(60)
+        [child] = client.wait("getcwd", timeout=60)
+        assert child.state == "succeeded", child.reason
+
+
 def test_failed_item_spares_the_calls_of_its_chunk(cluster: ProcessCluster) -> None:
     """The other items' futures report success, although the chunk's task fails."""
     directory = cluster.home / "spared"

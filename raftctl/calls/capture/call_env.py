@@ -24,7 +24,6 @@ from raftctl.client.environment.runtime_env import (
     EnvOptions,
     PackedEnv,
     RuntimeEnvPacker,
-    current_directory,
     inherited_patterns,
     normalize_option,
     read_environ,
@@ -34,6 +33,7 @@ from raftctl.client.environment.runtime_env import (
 from raftctl.client.process.edition import current_edition
 from raftctl.client.process.identity import current_submitter_id, submitter_id_for
 from raftctl.client.submission import Submission
+from raftd.base.paths import current_directory
 from raftd.environment.runtime_env import NO_DECIMAL_CONTEXT, MainProgram, RuntimeEnv
 from raftd.environment.submitted_code import entered
 from raftd.spec.file_names import PINNED_PREFIX, PRIVATE_CWD

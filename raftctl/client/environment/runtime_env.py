@@ -35,6 +35,7 @@ from raftctl.client.submission import Submission, get_array
 from raftd.base.cron import UTC_NAMES, local_timezone
 from raftd.base.digests import digest_of
 from raftd.base.mounts import is_network_device
+from raftd.base.paths import current_directory
 from raftd.environment.runtime_env import RuntimeEnv
 from raftd.environment.setup_status import SETUP
 from raftd.environment.stored_env import encrypt
@@ -263,14 +264,6 @@ def _logical_directory() -> str:
     """Return ``$PWD``, which preserves symlinks, or an empty string if it is stale."""
     pwd = os.environ.get("PWD", "")
     return pwd if os.path.realpath(pwd) == current_directory() else ""
-
-
-def current_directory() -> str:
-    """Return the working directory, or an empty string if it was deleted."""
-    try:
-        return os.getcwd()
-    except FileNotFoundError:
-        return ""
 
 
 def _deleted_directory() -> str:

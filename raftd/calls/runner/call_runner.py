@@ -8,6 +8,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
+from raftd.base.paths import current_directory
 from raftd.calls.reporting import call_output, call_warnings
 from raftd.calls.runner import child_oom_kills, failed_jobs
 from raftd.calls.runner.call_files import CallFiles
@@ -175,7 +176,7 @@ class CallRunner(Runner):
 
     def _set_variables(self, launch: Launch, runtime: RuntimeEnv) -> None:
         """Apply the attempt's environment variables, and the changes that persist in this process."""
-        submitted = launch.env_in(os.getcwd())
+        submitted = launch.env_in(current_directory())
         if self._env_changes is None:
             self._env_changes = PROCESS.env_changes
             self._env_changes.install()
@@ -184,6 +185,7 @@ class CallRunner(Runner):
 
     def _enter_main_program(self, launch: Launch, runtime: RuntimeEnv, main: MainProgram) -> None:
         variables = launch.request.env
+        RUNNING.has_optional_directory = bool(runtime.cwd) and not runtime.cwd_required
         if not self._has_modules:
             added = [os.fsdecode(name) for name, _ in launch.env.items() - runtime.env.items()]
             PROCESS.modules.configure(

@@ -20,7 +20,7 @@ from typing import Any, BinaryIO
 
 from msgspec import msgpack
 
-from raftd.base.paths import is_file
+from raftd.base.paths import current_directory, is_file
 from raftd.calls import cloudpickle
 from raftd.calls.coroutines import invoke
 from raftd.calls.pickling.module_index import read_variable
@@ -145,7 +145,7 @@ class CallProcess:
             os.chdir(SETUP.cwd)
 
     def _run_setup(self, setup: Setup) -> None:
-        cwd = _current_directory()
+        cwd = current_directory()
         SETUP.is_running = True
         try:
             if setup.source:
@@ -160,7 +160,7 @@ class CallProcess:
             SETUP.error = error
         else:
             SETUP.is_done = True
-            SETUP.cwd = "" if (final_cwd := _current_directory()) == cwd else final_cwd
+            SETUP.cwd = "" if (final_cwd := current_directory()) == cwd else final_cwd
         finally:
             SETUP.is_running = False
 
@@ -170,7 +170,8 @@ class CallProcess:
         SETUP.shared |= {name: value for name, value in vars(self.main).items() if is_definition(value)}
         if setup.snapshot is not None:
             # The submitter has run the same code, so its settings are the newer ones.
-            os.chdir(cwd or os.curdir)
+            with suppress(FileNotFoundError):  # see `RunningCall.leave_deleted_directory`
+                os.chdir(cwd)
             self.env_changes.restore_submitted()
             _restore_settings(_get_program())
             self.modules.accept_current(keeps_earlier=False)
@@ -295,14 +296,6 @@ def set_max_tasks_per_child(
     """
     SETUP.max_tasks = count
     return None if initializer is None else invoke(initializer, *initargs)
-
-
-def _current_directory() -> str:
-    """Return the working directory, or "" if it was deleted, as a parent call's private one is."""
-    try:
-        return os.getcwd()
-    except FileNotFoundError:
-        return ""
 
 
 def _get_program() -> MainProgram:

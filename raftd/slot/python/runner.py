@@ -5,7 +5,6 @@ from __future__ import annotations
 import _thread
 import gc
 import math
-import os
 import sys
 import traceback
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from raftd.base import installation
+from raftd.base.paths import current_directory
 from raftd.environment import submitted_code
 from raftd.environment.runtime_env import RuntimeEnv
 from raftd.slot.attempt.attempt_link import AttemptLink
@@ -115,7 +115,7 @@ class Runner:
 
     def prepare(self, launch: Launch, *, has_temporary_dir: bool) -> None:
         """Apply the submitter's environment variables and modules, in the attempt's working directory."""
-        env = launch.env_in(os.getcwd())
+        env = launch.env_in(current_directory())
         self._workspace.environment.set(env, env)
         if launch.runtime is not None:
             self._enter_modules(launch, launch.runtime)
