@@ -80,6 +80,8 @@ class Workloads:
         # Otherwise the SDK would ship the tests as user modules.
         single_thread.replace(modules, own_modules=lambda _: {}, own_path=list)
         self._servers = self._loop.run_until_complete(_start_cluster())
+        os.mkdir("client")  # the client watches its directory, so the nodes must not write there
+        os.chdir("client")
         endpoints = Endpoints(tuple(ADDRESSES.items()), TOKEN, get_signer(CLUSTER_ID).certificate.decode())
         self._client = Client(endpoints)
         self._executor = RaftExecutor(cluster=endpoints)
