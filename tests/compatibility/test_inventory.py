@@ -35,11 +35,17 @@ INTERNAL = re.compile(r"""(?x)
     | raftctl\.commands\.render\.scenes:UNWRAPPED                               # only its own client read it
     """)
 """Matches the entries (``NAME``) and facts (``NAME FACT``) of a release's inventories that may change freely."""
+INDIRECT_PATHS = {"path .inputs", "path t{}-{}"}
+"""File names that the code keeps in a constant or a property, where the inventory sees them only as text."""
 
 
 def load_frozen(release: Release, fixture: str) -> Inventory:
     return {
-        name: [fact for fact in facts if not INTERNAL.fullmatch(f"{name} {fact}")]
+        name: [
+            fact.replace("path", "text", 1) if fact in INDIRECT_PATHS else fact
+            for fact in facts
+            if not INTERNAL.fullmatch(f"{name} {fact}")
+        ]
         for name, facts in release.load(fixture).items()
         if not INTERNAL.fullmatch(name)
     }
