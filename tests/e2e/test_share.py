@@ -11,9 +11,9 @@ from tests.support.shared_nothing import PROGRAM_TIMEOUT_S, SharedNothingCluster
 pytestmark = pytest.mark.hosts
 
 COMMON = """
-import glob, os, subprocess, time
+import glob, os, subprocess
 from pathlib import Path
-from raftctl import Client, DirectoryError, InvalidRequest, Pool, RaftExecutor
+from raftctl import Client, DirectoryError, InvalidRequest, Pool, RaftExecutor, Submission
 
 def read(name):
     return Path(name).read_text()
@@ -128,10 +128,11 @@ def test_conflict_keeps_both_versions(run: Runner) -> None:
     run("""
         with Client() as client:
             shared = client.with_options(share="top")
-            late = shared.with_options(delay="2s").call(write, "top", "theirs")
-            while late.task_id is None:
-                time.sleep(0.01)
+            gate = client.submit(Submission("noop", delay="1h")).task_id
+            late = shared.with_options(after=[f"{gate}:any"]).call(write, "top", "theirs")
+            shared.call(abs, 0).result()  # so the first call has its snapshot
             write("top", "mine")
+            client.cancel(gate)
             assert "conflict" in error_of(late)
             assert (read("top"), read(f"top.conflict-{late.task_id}")) == ("mine", "theirs")
     """)

@@ -13,17 +13,20 @@ from tests.support.waiting import wait_until
 COUNT = 60
 
 PROGRAM = f"""
-import sys, time
+import subprocess, sys
 from pathlib import Path
 from raftctl import RaftExecutor, checkpoint
+
+def wait_for_gate():
+    subprocess.run(["sh", "-c", 'until test -e "$0"; do sleep 0.1; done', sys.argv[1]], check=True)
 
 def edit(number):
     path = Path("data", str(number))
     path.write_text(path.read_text() + "!")
     with open("log", "a") as log:
         print(number, file=log)
-    while number > 5 and not Path(sys.argv[1]).exists():
-        time.sleep(0.05)
+    if number > 5:
+        wait_for_gate()
 
 def count():
     for step in range(checkpoint.restore(0), 4):
@@ -31,8 +34,7 @@ def count():
             print(step, file=steps)
         if step == 2:
             Path(sys.argv[1] + ".saved").touch()
-            while not Path(sys.argv[1]).exists():
-                time.sleep(0.05)
+            wait_for_gate()
         checkpoint.save(step + 1)
 
 with RaftExecutor(share="data") as executor:

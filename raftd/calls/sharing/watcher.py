@@ -10,6 +10,7 @@ import stat
 import sys
 import time
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from heapq import heappop, heappush
@@ -75,12 +76,13 @@ class Watcher:
         self._was_opened = False  # whether any file was, since the last search for mappings
         self._watches: dict[int, set[str]] = {}
         self._inotify: INotify | None = None
+        self._close: Callable[[], object] = object
         self._poller = select.poll()
         if sys.platform == "linux":
             with suppress(OSError):  # the user has too many instances
                 self._inotify = INotify(closefd=False)
-                self._close = weakref.finalize(self, os.close, self._inotify.fileno())
-                self._close.atexit = False  # exit handlers still poll
+                self._close = finalizer = weakref.finalize(self, os.close, self._inotify.fileno())
+                finalizer.atexit = False  # exit handlers still poll
                 self._poller.register(self._inotify)
 
     @property
