@@ -38,6 +38,9 @@ WINDOW_DOUBLING_S = 0.1
 the program. Sending everything up front would prevent chunking whenever an interpreter starts slowly.
 """
 
+MAX_FORECAST_SLOTS = 2 * STRIPE_WIDTH
+"""With more slots, a task for each costs more than measuring the function and then sending one stripe."""
+
 STARTUP_S = 10.0
 """How long interpreters may take for their imports and initializer before a map's calls count as slow."""
 
@@ -97,7 +100,7 @@ class ChunkCore(Generic[C]):
         measure_bytes: returns the size of a call's arguments.
         count_running: returns how many of the unfinished tasks have started.
         may_chunk: if False, each call gets its own task, however short it is.
-        forecast: if given, even the first calls are chunked.
+        forecast: if given, even the first calls are chunked, unless it has more than `MAX_FORECAST_SLOTS`.
 
     Attributes:
         pending: calls that were never assigned to a task. Any thread may append to it.
@@ -126,6 +129,8 @@ class ChunkCore(Generic[C]):
         self.elapsed_s = 0.0
         self._sizer = ChunkSizer(cut_count=SAMPLE_COUNT)
         self._max_in_flight = max_in_flight
+        if forecast and forecast.slot_count > MAX_FORECAST_SLOTS:
+            forecast = None
         self._width = min(forecast.slot_count if forecast else STRIPE_WIDTH, max_in_flight)
         if forecast and may_chunk:
             self._sizer.size = _fill_chunk(forecast.call_s)

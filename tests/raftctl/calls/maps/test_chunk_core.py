@@ -375,3 +375,16 @@ def test_calls_run_individually_after_a_wrong_forecast() -> None:
     for chunk in core.take_chunks(now_s=0.0, may_grow=True):
         core.on_finished(ran_count=1, elapsed_s=60.0, remaining=chunk[1:])
     assert core.take_chunks(now_s=60.0, may_grow=False) == [[3], [4], [5]]
+
+
+def test_forecast_does_not_cost_more_tasks_than_measuring() -> None:
+    core = ChunkCore[int](10_000, int, lambda _: CALL_BYTES, lambda: 0, forecast=Forecast(FAST_CALL_S, 1000))
+    core.pending.extend(range(4000))
+    core.is_flushed = True
+    task_count = 0
+    while chunks := core.take_chunks(now_s=0.0, may_grow=True):
+        task_count += len(chunks)
+        for chunk in chunks:
+            core.on_finished(ran_count=len(chunk), elapsed_s=len(chunk) * FAST_CALL_S)
+    assert not core.has_unsent
+    assert task_count <= 2 * STRIPE_WIDTH
