@@ -259,6 +259,24 @@ def test_late_items_that_are_not_tiny_leave_their_group(run: Runner) -> None:
     run(GROUPS + program)
 
 
+def test_group_that_exceeds_the_result_limit_reruns_its_items(run: Runner) -> None:
+    program = """
+        def count_in_group(index, shared):
+            shared[0] += 1
+            if index in (LATE, LATE + 1) and shared[0] > 1:
+                shared[0] = -COUNT  # once per group
+                Path("exceeded").touch()
+                return bytes(257 * 2**20)  # stands for a group's total, which would be slow to fetch
+            return index
+
+        with Pool() as pool:
+            assert pool.starmap(count_in_group, zip(range(COUNT), itertools.repeat([0]))) == list(range(COUNT))
+        assert Path("exceeded").exists()
+    """
+    stderr = run(GROUPS + program, is_quiet=False).stderr
+    assert "warning" not in stderr, stderr
+
+
 def test_failure_in_a_group_names_its_item(run: Runner) -> None:
     program = """
         import re

@@ -5,6 +5,7 @@ Tiny items cost less than their transport. Two shortcuts reduce that:
 - A short map is dominated by the tasks that measure its function. It reuses the previous map's measurement instead.
 - A long map is dominated by pickling each item and result. It sends *groups* of items as single calls, which are
   chunked like any other. A group that turns out to be slow returns its unstarted items, which are sent separately.
+  So are all items of a group that exceeds the result size limit or runs out of memory.
 """
 
 from __future__ import annotations

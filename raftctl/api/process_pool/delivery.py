@@ -101,7 +101,7 @@ class GroupDelivery(Delivery):
         item_count: the map's length.
 
     Attributes:
-        unstarted: the items that their groups have not run.
+        unstarted: the items that their groups have not run, and those of groups that exceeded a limit.
     """
 
     def __init__(
@@ -128,7 +128,8 @@ class GroupDelivery(Delivery):
             values = [value] * len(items) if type(value) is Failure else value
             if unstarted := items[len(values) :]:
                 self.unstarted.append(unstarted)
-            result.deliver_all(index, values)
+            if values:
+                result.deliver_all(index, values)
 
 
 def _outcome_of(future: Future[Any]) -> object:

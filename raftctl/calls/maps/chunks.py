@@ -307,6 +307,9 @@ class ChunkDriver(Future[None]):
             ran_count = len(outcomes)
         elif error is None and self._setup_error is not None:
             pass  # cancelled by `_give_up`, so its calls get that error
+        elif len(items) > len(rows) and task.reason_code in _LIMIT_REASONS:
+            outcomes = [[]]  # a group whose items may fit separately; see `Outcomes.items_at`
+            announce_exceeded_limit(self._driver, task, len(items))
         elif error is None or len(rows) == 1 or not may_succeed_individually(task):
             outcomes, failed_count = [Deferred(task)] * len(rows), 0 if error is None else len(rows)
         else:  # the chunk may have exceeded a limit that individual calls would not

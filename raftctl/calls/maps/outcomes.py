@@ -40,7 +40,10 @@ class Outcomes:
             block[index % BLOCK_SIZE] = outcome
 
     def items_at(self, index: int) -> Sequence[int]:
-        """Return the indexes of the map items that the call at this index covers."""
+        """Return the indexes of the map items that the call at this index covers.
+
+        If there are several, its outcome is a list of their results. The receiver resends the items that are missing.
+        """
         return (index,)
 
     def append(self, outcome: object) -> None:
