@@ -9,6 +9,7 @@ import io
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
+from itertools import chain
 from typing import Any, BinaryIO, Protocol, TypeVar
 
 from raftctl.base.hints import prog
@@ -36,7 +37,7 @@ MAX_DOWNLOADS = 4
 """Each may take a temporary file until it is installed."""
 
 ORDER_TIMEOUT_S = 30.0
-"""How long changes wait for those that they build on. Without them, they are a conflict."""
+"""How long changes wait for the result of the task that preceded them in their copy, whose attempt may be lost."""
 DELIVERY_HISTORY = 4_096
 
 
@@ -70,6 +71,7 @@ class FileExchange:
         self._errors = UnretrievedErrors()  # a process pool would have succeeded, so they fail the program
         self._waiting: deque[Call] = deque()  # for a snapshot
         self._delivered: deque[str] = deque(maxlen=DELIVERY_HISTORY)
+        self._installs: dict[str, tuple[str, asyncio.Event]] = {}  # each one's origin and end, by task id
         self._download_limit = asyncio.Semaphore(MAX_DOWNLOADS)
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -151,27 +153,39 @@ class FileExchange:
             state_of(call.future).file_error, data = error, b""
         if isinstance(error, UnsharedFile) and self.is_breakable and self.broken_error is None:
             self._break(error)
-        self._delivered.append(end.task_id)
+        self._delivered.appendleft(end.task_id)  # searches are for recent ones
         del self.delivering[end.task_id]
         self._owner.deliver(call, end, data, installed_bytes=installed_bytes)
 
     async def _install(
         self, directory: SharedDirectory, end: pb.TaskFinished, report: Report
     ) -> DirectoryError | None:
+        self._installs[end.task_id] = report.origin, (done := asyncio.Event())
+        try:
+            await self._wait_for_previous(report)
+            async with self._download_limit, self._download(end.task_id, report) as archive:
+                return await self._run(partial(Installer(directory, end.task_id, report).install, archive))
+        finally:
+            del self._installs[end.task_id]
+            done.set()
+
+    async def _wait_for_previous(self, report: Report) -> None:
+        """Keep one copy's changes in order, however long their downloads take."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ORDER_TIMEOUT_S):
                 while self._is_outstanding(report.previous_task):
                     self._stream.changed.clear()
                     await self._stream.changed.wait()
-        async with self._download_limit, self._download(end.task_id, report) as archive:
-            return await self._run(partial(Installer(directory, end.task_id, report).install, archive))
+        previous = self._installs.get(report.previous_task)
+        if previous is not None and previous[0] == report.origin:  # a rerun elsewhere may be waiting for this
+            await previous[1].wait()
 
     def _is_outstanding(self, task_id: str) -> bool:
-        if not task_id or task_id in self.delivering:
-            return bool(task_id)
-        if task_id in self._delivered:
+        """Return whether this client has yet to receive a task's report."""
+        if not task_id or task_id in self._installs or task_id in self._delivered:
             return False
-        return any(call.future.task_id == task_id for call in self._stream.core.tasks)
+        calls = chain(self.delivering.values(), self._stream.core.tasks)
+        return any(call.future.task_id == task_id for call in calls)
 
     @contextlib.asynccontextmanager
     async def _download(self, task_id: str, report: Report) -> AsyncIterator[BinaryIO | None]:

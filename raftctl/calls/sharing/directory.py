@@ -56,7 +56,8 @@ class SharedDirectory:
     def __init__(self, root: str, shared: SharedRoot, source: Source, created: set[str]) -> None:
         self.root, self.shared, self.source, self.created = root, shared, source, created
         self.lock = threading.Lock()
-        self._is_requested = True
+        self._request = object()  # a new one for each `request`
+        self._served: object = None  # the last request that `_snapshot` is known to satisfy
         self._code: set[str] = set()  # not yet passed to the source
         self._records: dict[str, Record] = {}
         self._counted: dict[str, tuple[Level, int]] = {}  # the files that count towards the limit
@@ -69,7 +70,7 @@ class SharedDirectory:
 
     def request(self) -> None:
         """Note that a call was made. Without this, a map's later chunks would carry its earlier ones' files."""
-        self._is_requested = True
+        self._request = object()
 
     def add_code(self, names: Iterable[str]) -> None:
         """Share these files too. Non-blocking."""
@@ -90,15 +91,14 @@ class SharedDirectory:
 
     def peek(self) -> Snapshot | None:
         """Like `take_snapshot`, but return None if that might block."""
-        if not self._is_requested:
+        if (request := self._request) is self._served:
             return self._snapshot
         if not self.lock.acquire(blocking=False):
             return None
         try:
-            self._is_requested = False  # first, so that a concurrent request survives
             if self._snapshot is None or self._changed or self._code or not self.source.is_quiet():
-                self._is_requested = True
                 return None
+            self._served = request
             return self._snapshot
         finally:
             self.lock.release()
@@ -112,7 +112,7 @@ class SharedDirectory:
         """
         with self.lock:
             # Until the new one is complete, `peek` must not return the last.
-            snapshot, self._snapshot, self._is_requested = self._snapshot, None, False
+            snapshot, self._snapshot, self._served = self._snapshot, None, self._request
             self.source.add_code([self._code.pop() for _ in range(len(self._code))])
             self._changed |= self.source.poll()
             entries = self._describe(self._changed)

@@ -5,15 +5,18 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Iterator
+import threading
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cached_property
+from itertools import filterfalse
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO
 
 from raftctl.base.text import join_names
 from raftctl.calls.sharing.directory import SharedDirectory
+from raftctl.calls.sharing.selection import is_omitted
 from raftctl.client.blobs.destination import Destination
 from raftd.base.replacing import make_temp_path, replacing
 from raftd.calls.sharing.changes import Change, Report, find_conflicts
@@ -29,6 +32,9 @@ from raftd.calls.sharing.entries import (
 from raftd.calls.sharing.open_files import ANY_ACCESS, find_open_inodes
 from raftd.errors import DirectoryError, UnsafePath
 from raftd.files.extraction import unpack_to
+
+_locks: dict[int, threading.Lock] = {}
+"""By pid, because a fork may inherit a held one. Pools with different options can write to the same directory."""
 
 
 class Installer:
@@ -48,25 +54,61 @@ class Installer:
             UnsafePath: a name is not allowed. Nothing has changed.
             OSError: the archive is invalid, or a write failed.
         """
-        with self._directory.lock:
+        with _locks.setdefault(os.getpid(), threading.Lock()), self._directory.lock:
             for name in self._changes:
                 self._directory.record_delivery(name)
             self._paths = {name: self._resolve(name, change) for name, change in self._changes.items()}
             with self._stage(archive):
                 current = {name: self._read_current(name, change) for name, change in self._changes.items()}
                 conflicts = find_conflicts(self._changes, current)
-                for name, change in reversed(self._changes.items()):
-                    if change.kind is Kind.MISSING and not conflicts:
-                        _delete(self._paths[name], current[name])
-                for name, change in self._changes.items():
-                    if change.kind is not Kind.MISSING:
-                        self._write(name, change, current[name], is_conflict=name in conflicts)
+                self._apply(current, conflicts)
         return self._conflict_error(conflicts) if conflicts else None
+
+    def _apply(self, current: Mapping[str, Entry], conflicts: Collection[str]) -> None:
+        """Delete as late as possible, so that an interrupted rename loses nothing."""
+        deleted = [] if conflicts else [name for name in reversed(self._changes) if self._is_deleted(name)]
+        for name in filter(self._is_below_file, deleted):
+            self._delete(name, current[name])
+        for name, change in self._changes.items():
+            if change.kind is not Kind.MISSING:
+                self._write(name, change, current[name], is_conflict=name in conflicts)
+        for name in filterfalse(self._is_below_file, deleted):
+            self._delete(name, current[name])
+
+    def _is_deleted(self, name: str) -> bool:
+        return name in self._changes and self._changes[name].kind is Kind.MISSING
+
+    def _is_below_file(self, name: str) -> bool:
+        """Return whether the changes put a file or symlink in the place of one of a name's directories."""
+        changes = filter(None, map(self._changes.get, iter_parents(name)))
+        return any(change.kind in (Kind.FILE, Kind.LINK) for change in changes)
+
+    def _is_link(self, name: str) -> bool:
+        return stat_entry(f"{self._directory.root}/{name}").kind is Kind.LINK
+
+    def _delete(self, name: str, current: Entry) -> None:
+        """Delete a name. Of a followed symlink, which a copy has as a file or directory, the target stays."""
+        if any(map(self._is_link, filter(self._is_deleted, iter_parents(name)))):
+            return
+        if self._is_link(name):
+            Path(self._directory.root, name).unlink()
+        elif current.kind is Kind.DIRECTORY:
+            with suppress(OSError):  # it has files that the call did not see
+                self._paths[name].rmdir()
+        else:
+            self._paths[name].unlink(missing_ok=True)
 
     def _resolve(self, name: str, change: Change) -> Path:
         directory, link = self._directory, self._directory.source.find_link(name)
         root = Path(os.path.realpath(f"{directory.root}/{link}") if link else directory.root)
+        if change.kind is not Kind.MISSING and self._is_below_file(name):
+            raise UnsafePath(f"{self._task_id} would write {name!r} through a symlink")
         if link == name:
+            if (
+                Kind.MISSING not in (change.kind, kind := stat_entry(str(root)).kind)
+                and kind is not change.kind
+            ):
+                raise UnsafePath(f"{self._task_id} replaced the symlink {name!r} with another type of file")
             return root
         relative = name.removeprefix(f"{link}/") if link else name
         if link not in self._destinations:
@@ -84,7 +126,9 @@ class Installer:
                 f"{self._task_id} wrote the hidden name {top!r}, which could configure your tools", hint
             )
         for parent in iter_parents(name):
-            if directory.entry_of(parent).kind is Kind.STUB and parent not in self._changes:
+            if directory.entry_of(parent).kind is Kind.STUB and (
+                parent not in self._changes or is_omitted(f"{directory.root}/{parent}")
+            ):
                 raise UnsafePath(
                     f"{self._task_id} wrote to {parent!r}, which is not shared", "add it to share="
                 )
@@ -189,11 +233,3 @@ def _append(staged: Path, path: Path) -> None:
         open(os.open(path, flags, staged.stat().st_mode & 0o777), "ab") as writer,
     ):
         shutil.copyfileobj(reader, writer)
-
-
-def _delete(path: Path, current: Entry) -> None:
-    if current.kind is Kind.DIRECTORY:
-        with suppress(OSError):  # it has files that the call did not see
-            path.rmdir()
-    else:
-        path.unlink(missing_ok=True)

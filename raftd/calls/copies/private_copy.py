@@ -44,7 +44,8 @@ class PrivateCopy:
         self._origin = os.urandom(8).hex()
         self._version = 0
         self.pid = os.getpid()
-        self._writers: dict[str, str] = {}  # the task that last changed each name here, oldest first
+        self._written: set[str] = set()  # the names whose state here comes from an attempt, not from a layer
+        self._last_task = ""  # the last one that reported changes
         self._reported_tasks: set[str] = set()
         self._created_bytes: dict[str, int] = {}  # the files that the client has not sent back, oldest first
         self._package_names: set[str] = set()  # imported packages may read them, whatever the directory
@@ -80,18 +81,21 @@ class PrivateCopy:
         version = 0 if is_other else self._version
         if layers := [layer for layer in self._layers if layer[0] > version]:
             self.is_dirty = True  # until the update is complete
+            unreported = set(self.list_unreported()) if self.tree.known else set()
             with open_layers(shared.key, layers, context.input) as sources:
                 if is_other:
                     self._origin = os.urandom(8).hex()
-                    self._writers, self._created_bytes = {}, {}
-                    self.tree.poll()
-                    stale = self.tree.known.keys() - sources.keys() - self.tree.pending - self._package_names
+                    self._written, self._created_bytes, self._last_task = set(), {}, ""
+                    stale = self.tree.known.keys() - sources.keys() - unreported - self._package_names
                     self.tree.write(dict.fromkeys(stale, MISSING), {})
                 new = {name: source for name, source in sources.items() if source[0].version > version}
                 for name in new.keys() & self._created_bytes.keys():
                     del self._created_bytes[name]
-                new = {name: source for name, source in new.items() if source[0].origin != self._origin}
-                self.tree.apply(new, on_claimed, inputs)
+                for name in new.keys() & self._written:
+                    if new[name][0].origin == self._origin:  # it may have changed again here since
+                        del new[name]
+                self._written -= new.keys()
+                self.tree.apply(new, unreported, on_claimed, inputs)
             self._version, self.is_dirty = layers[-1][0], False
 
     @contextmanager
@@ -158,38 +162,33 @@ class PrivateCopy:
             return None
         changes = self.journal.pack(differences, archive := scratch_dir / "changes.tar", task_id)
         has_files = any(entry.kind is Kind.FILE for entry in differences.values())
-        report = Report(
-            changes, store(archive) if has_files else None, self._origin, self._find_previous(differences)
-        )
+        report = Report(changes, store(archive) if has_files else None, self._origin, self._last_task)
         archive.unlink(missing_ok=True)
         self._record(task_id, differences)
         self.is_dirty = False
         return report
 
-    def _find_previous(self, differences: Mapping[str, Entry]) -> str:
-        """Return the last task that changed anything here, if these changes build on any of this copy's."""
-        return "" if self._writers.keys().isdisjoint(differences) else next(reversed(self._writers.values()))
-
     def _record(self, task_id: str, differences: Mapping[str, Entry]) -> None:
         self._reported_tasks.add(task_id)
+        self._written.update(differences)
+        self._last_task = task_id
         for name, entry in differences.items():
             if name in self._created_bytes or self.tree.known.get(name, MISSING).kind is Kind.MISSING:
                 self._created_bytes[name] = entry.size_bytes
             self.tree.known[name] = entry
-            self._writers.pop(name, None)
-            self._writers[name] = task_id
         self._evict()
 
     def _evict(self) -> None:
-        """Replace the oldest new files with stubs, so that a long map does not fill the disk."""
+        """Replace the oldest new files with stubs, so that a long map does not fill the disk. Logs stay."""
         excess_bytes, stubs = sum(self._created_bytes.values()) - self.shared.limit_bytes, {}
         for name, size_bytes in self._created_bytes.items():
             if excess_bytes <= 0:
                 break
-            if size_bytes:
+            if size_bytes and name not in self.journal.appended:
                 stubs[name], excess_bytes = Entry(Kind.STUB), excess_bytes - size_bytes
         for name in stubs:
             del self._created_bytes[name]
+            self._written.discard(name)
         if stubs:
             self.tree.write(stubs, {})
 

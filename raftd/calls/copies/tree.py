@@ -97,20 +97,24 @@ class Tree:
         return {name for name, inode in inodes.items() if inode in open_inodes}
 
     def apply(
-        self, sources: Sources, on_claimed: Callable[[int], None], inputs: Collection[str] = ()
+        self,
+        sources: Sources,
+        unreported: Collection[str],
+        on_claimed: Callable[[int], None],
+        inputs: Collection[str],
     ) -> None:
-        """Bring these names up to date, except those with unreported changes. Raises ``NoDiskSpace``.
+        """Bring these names up to date. Raises ``NoDiskSpace``.
 
         Args:
+            unreported: the names to skip, because their changes have yet to come home.
             on_claimed: receives the disk space that this takes.
             inputs: the task's input files and directories, which override a project's.
         """
-        self.poll()
         entries = {}
         for name, (record, _) in sources.items():
             if name in self._installed and self._keeps_installed(name, record.entry, inputs):
                 self.known[name] = record.entry if record.entry.kind is Kind.FILE else MISSING
-            elif name not in self.pending and record.entry != self.known.get(name):
+            elif name not in unreported and record.entry != self.known.get(name):
                 entries[name] = record.entry
         self._installed -= sources.keys()
         with SpaceClaim(Path(self.root).parent) as claim:

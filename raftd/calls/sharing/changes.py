@@ -37,7 +37,7 @@ class Report(Struct, frozen=True, omit_defaults=True):
     Attributes:
         archive: the task's output that holds the files.
         origin: identifies the copy.
-        previous_task: an earlier task whose changes these build on.
+        previous_task: the last one that changed that copy. Its changes must be applied first.
         unshared: the names that it used although they are not shared.
         outside: a path that it used although that does not lead into the copy.
     """

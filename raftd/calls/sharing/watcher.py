@@ -71,6 +71,7 @@ class Watcher:
         self._children: dict[str, set[str]] = {}
         self._inodes: dict[str, int] = {}  # of the tracked files
         self._unwatched: set[str] = set()  # followed symlinks to files
+        self._anchors: dict[str, object] = {}  # the inodes of the root and the followed symlinks' targets
         self._mapped: set[str] = set()
         self._reported: set[str] = set()  # by events, but not yet by `poll`
         self._was_opened = False  # whether any file was, since the last search for mappings
@@ -91,16 +92,27 @@ class Watcher:
         return self._inotify is not None
 
     def is_quiet(self) -> bool:
-        """Return whether `poll` would find nothing. This takes at most one system call."""
-        return not (
-            self.must_scan or self._reported or self._mapped or self._unwatched or self._poller.poll(0)
-        )
+        """Return whether `poll` would find nothing. The cost does not depend on the number of files."""
+        has_work = self.must_scan or self._reported or self._mapped or self._unwatched
+        return not (has_work or self._poller.poll(0) or self._has_new_anchor())
+
+    def _has_new_anchor(self) -> bool:
+        """Return whether the root or a symlink's target was replaced, which no watched directory reports."""
+        return any(self._identify(name) != inode for name, inode in self._anchors.items())
+
+    def _identify(self, name: str) -> object:
+        try:
+            status = posix.stat(f"{self._root}/{name}")
+        except OSError:  # it is missing, or inaccessible
+            return None
+        return status.st_dev, status.st_ino
 
     def poll(self) -> set[str]:
         """Return the names that may have changed since the last call."""
         if self.is_quiet():
             return set()
         self._read_events(self.listed)
+        self.must_scan = self.must_scan or self._has_new_anchor()
         reported, self._reported = self._reported, set()
         changed = {name for name in reported if parent_of(name) in self._children}
         for name in changed:
@@ -138,6 +150,7 @@ class Watcher:
             directories = self._watches.get(event.wd, set())
             if event.mask & flags.IGNORED:
                 self._watches.pop(event.wd, None)
+                self.must_scan |= any(name in self._anchors for name in directories)  # inodes are reused
             elif not event.mask & flags.OPEN:
                 if event.name and not event.name.startswith(_IGNORED):
                     self._reported.update(os.path.join(directory, event.name) for directory in directories)
@@ -151,6 +164,7 @@ class Watcher:
         former = self._children.pop(name, set())
         self._inodes.pop(name, None)
         self._unwatched.discard(name)
+        self._anchors.pop(name, None)
         try:
             # A symlink may have replaced its directory, and must not be followed.
             stamp = self._read_stamp(name) if not name or parent_of(name) in self._children else None
@@ -164,8 +178,11 @@ class Watcher:
 
     def _read_stamp(self, name: str) -> object:
         path = f"{self._root}/{name}"
+        if not name:
+            self._anchors[name] = self._identify(name)
         status = os.lstat(path)
         if is_followed := stat.S_ISLNK(status.st_mode) and self._scope.follows(name):
+            self._anchors[name] = self._identify(name)
             status = os.stat(path)
         if stat.S_ISDIR(status.st_mode):
             if not name or self._scope.descends(name):

@@ -1,0 +1,196 @@
+"""Calls in a private copy and the delivery of their changes, in chosen orders and without a cluster."""
+
+import io
+import os
+import shutil
+from collections.abc import Callable
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from typing import NamedTuple, cast
+
+import pytest
+
+from raftctl.calls.sharing.directory import SharedDirectory
+from raftctl.calls.sharing.installer import Installer
+from raftctl.client.blobs.spooled import open_data
+from raftd.calls.copies import path_hooks
+from raftd.calls.copies.private_copy import PrivateCopy
+from raftd.calls.copies.stubs import Stubs
+from raftd.calls.sharing import watcher
+from raftd.calls.sharing.changes import Change, Report
+from raftd.calls.sharing.entries import Kind
+from raftd.calls.sharing.layers import list_layers
+from raftd.errors import UnsafePath
+from raftd.spec.records import BlobRef
+from raftd.tasks.context import TaskContext
+from tests.raftctl.calls.sharing.test_snapshots import create, read_kinds, share
+
+
+class Outcome(NamedTuple):
+    task_id: str
+    value: object
+    report: Report
+    archive: bytes
+
+
+class Worker:
+    """One process's copy of a shared directory. Its functions receive the copy's root."""
+
+    def __init__(self, directory: SharedDirectory, scratch: Path) -> None:
+        self.root = scratch / "copy"
+        self.root.mkdir(parents=True)
+        stubs = Stubs(str(self.root), f"{scratch}/stubs", lambda: str(scratch))
+        self.copy = PrivateCopy(str(self.root), f"{scratch}/outer/", stubs, ())
+        self._directory, self._scratch, self._numbers = directory, scratch, count(1)
+
+    def run(self, function: Callable[[Path], object]) -> Outcome:
+        snapshot, task_id = self._directory.take_snapshot(), f"t{next(self._numbers)}"
+        for digest, data in snapshot.blobs.items():
+            (self._scratch / digest).write_bytes(open_data(data).read())
+        context = cast("TaskContext", SimpleNamespace(task_id=task_id, input=self._scratch.joinpath))
+        self.copy.update(self._directory.shared, list_layers(snapshot.files), (), context, lambda _: None)
+        with self.copy.running():
+            value = function(self.root)
+        assert self.copy.find_misuse() is None
+        archive = bytearray()
+
+        def store(path: Path) -> BlobRef:
+            archive.extend(path.read_bytes())
+            return BlobRef("", len(archive))
+
+        report = self.copy.collect(task_id, self._scratch, store)
+        return Outcome(task_id, value, report or Report(), bytes(archive))
+
+    def deliver(self, outcome: Outcome) -> None:
+        installer = Installer(self._directory, outcome.task_id, outcome.report)
+        assert installer.install(io.BytesIO(outcome.archive)) is None
+
+    def read(self, name: str) -> object:
+        return self.run(lambda root: (root / name).read_text()).value
+
+
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The program's directory, which has the file ``a``."""
+    monkeypatch.setattr(path_hooks, "install", lambda _: None)  # it would patch pytest's process for good
+    create(tmp_path, "home/a")
+    return tmp_path / "home"
+
+
+@pytest.fixture
+def worker(home: Path) -> Worker:
+    return Worker(share(home, ""), home.parent / "node")
+
+
+def test_file_that_a_process_keeps_open_is_updated(home: Path, worker: Worker) -> None:
+    worker.read("a")
+    with (worker.root / "a").open("r+b"):  # as SQLite does, even to read
+        worker.read("a")
+        (home / "a").write_text("newer")
+        assert worker.read("a") == "newer"
+
+
+def test_copy_without_inotify_is_updated(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watcher, "_is_network_device", lambda _: True)
+    monkeypatch.setattr(watcher, "_TICK_NS", 10**12)  # every file has only just changed
+    worker = Worker(share(home, ""), home.parent / "node")
+    worker.read("a")
+    (home / "a").write_text("newer")
+    assert worker.read("a") == "newer"
+
+
+def test_copy_regains_its_own_file_that_an_older_layer_removed(worker: Worker) -> None:
+    deletion = worker.run(lambda root: (root / "a").unlink())
+    creation = worker.run(lambda root: (root / "a").write_text("again"))
+    worker.deliver(deletion)
+    worker.run(os.listdir)
+    worker.deliver(creation)
+    assert worker.read("a") == "again"
+
+
+def test_reports_of_one_copy_form_a_chain(worker: Worker) -> None:
+    def write(name: str, text: str) -> Outcome:
+        return worker.run(lambda root: (root / name).write_text(text))
+
+    outcomes = write("a", "1"), write("b", "2"), write("a", "3")
+    assert [outcome.report.previous_task for outcome in outcomes] == ["", "t1", "t2"]
+
+
+def test_large_outputs_do_not_evict_a_log(worker: Worker) -> None:
+    def work(root: Path) -> None:
+        with open(worker.copy.paths.resolve(f"{root}/log", "append"), "a") as log:
+            log.write("x")
+        (root / os.urandom(4).hex()).write_bytes(bytes(600_000))
+
+    for _ in range(3):
+        worker.run(work)
+    assert worker.read("log") == "xxx"
+
+
+@pytest.mark.parametrize("name", ["home", "target"])
+@pytest.mark.parametrize("remove", [shutil.rmtree, lambda path: path.rename(f"{path}.old")])
+def test_recreated_directory_is_watched(home: Path, name: str, remove: Callable[[Path], object]) -> None:
+    (target := home.parent / "target").mkdir()
+    (home / "link").symlink_to(target)
+    (directory := share(home, "", "link")).take_snapshot()
+    remove(home.parent / name)
+    create(home.parent, f"{name}/new")
+    assert read_kinds(directory)["new" if name == "home" else "link/new"] is Kind.FILE
+
+
+@pytest.mark.parametrize("target", ["data", "data/b"])
+def test_renaming_a_named_symlink_keeps_its_target(home: Path, target: str) -> None:
+    create(home.parent, "data/b")
+    (home / "link").symlink_to(home.parent / target)
+    worker = Worker(share(home, "link"), home.parent / "node")
+    worker.deliver(worker.run(lambda root: (root / "link").rename(root / "done")))
+    assert (home.parent / "data/b").read_text() == "plaintext"
+    assert sorted(os.listdir(home)) == ["a", "done"]
+
+
+def test_failed_delivery_of_a_rename_keeps_the_original(home: Path, worker: Worker) -> None:
+    def move(root: Path) -> None:
+        (root / "a").rename(root / "done/a")
+
+    (home / "done").mkdir()
+    outcome = worker.run(move)
+    (home / "done").rmdir()
+    (home / "done").touch()
+    with pytest.raises(OSError, match="done"):
+        worker.deliver(outcome)
+    assert (home / "a").read_text() == "plaintext"
+
+
+def test_file_replaces_a_directory(home: Path, worker: Worker) -> None:
+    def flatten(root: Path) -> None:
+        shutil.rmtree(root / "parts")
+        (root / "parts").write_text("joined")
+
+    create(home, "parts/sub/b")
+    worker.deliver(worker.run(flatten))
+    assert (home / "parts").read_text() == "joined"
+
+
+@pytest.mark.parametrize(
+    ("name", "change"), [(b"new", Change(Kind.LINK, target=b".git")), (b"env", Change(Kind.DIRECTORY))]
+)
+def test_report_cannot_open_its_own_way_into_omitted_names(home: Path, name: bytes, change: Change) -> None:
+    create(home, ".git/config", "env/pyvenv.cfg")
+    (directory := share(home, "")).take_snapshot()
+    report = Report({name: change, name + b"/hooks": Change(Kind.DIRECTORY)})
+    with pytest.raises(UnsafePath):
+        Installer(directory, "t1", report).install(None)
+    assert not list(home.glob("*/hooks"))
+
+
+def test_client_gets_no_stale_snapshot_while_another_checks_for_changes(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (directory := share(home, "")).take_snapshot()
+    (home / "a").write_text("newer")
+    directory.request()
+    concurrent: list[object] = []
+    monkeypatch.setattr(directory.source, "is_quiet", lambda: concurrent.append(directory.peek()))
+    assert directory.peek() is None
+    assert concurrent == [None]
