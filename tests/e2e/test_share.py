@@ -111,6 +111,40 @@ def test_unshared_name_raises_and_says_what_to_share(run: Runner) -> None:
     """)
 
 
+def test_unshared_name_is_detected_in_a_calls_threads_and_children(run: Runner) -> None:
+    run("""
+        import multiprocessing.pool
+
+        def ignore_child():
+            child = multiprocessing.get_context("fork").Process(target=read, args=("top",))
+            child.start()
+            child.join()
+
+        def use_threads():
+            with multiprocessing.pool.ThreadPool(1) as pool:
+                pool.apply_async(read, ("top",)).get(20)
+
+        with Client() as client:
+            assert "'top'" in error_of(client.call(ignore_child))
+            assert "'top'" in error_of(client.call(use_threads))
+    """)
+
+
+def test_temporary_files_stay_on_the_node_if_the_program_runs_in_tmp(run: Runner) -> None:
+    run("""
+        import tempfile
+
+        def use_scratch_file():
+            write(path := f"{tempfile.mkdtemp(prefix='scratch')}/file")
+            return shell(f"cat {path}")
+
+        os.chdir(tempfile.gettempdir())
+        with Client() as client:
+            assert client.call(use_scratch_file).result() == "new"
+        assert not glob.glob("scratch*")
+    """)
+
+
 def test_unshared_name_breaks_the_executor_and_fails_the_program(run: Runner) -> None:
     output = run(
         """

@@ -7,16 +7,20 @@ import os
 import posix
 import re
 import sys
+import threading
 from collections.abc import Sequence
 from pathlib import PurePath
 from traceback import walk_stack
-from typing import IO, Any
+from typing import IO, Any, NoReturn
 from weakref import WeakSet
 
 from raftd.calls.copies.journal import Journal
 from raftd.calls.copies.tree import Tree
-from raftd.calls.sharing.entries import PROBE_PREFIX, Entry, name_below
+from raftd.calls.sharing.entries import MISSING, PROBE_PREFIX, Entry, Kind, name_below
 from raftd.tasks.context import AttemptCancelled
+
+_USER_DIRECTORIES = ".cache", ".config", ".local"
+"""Libraries use these in the node's home directory, which may have the same path as the program's directory."""
 
 
 class Discarded(AttemptCancelled):
@@ -49,6 +53,7 @@ class CallPaths:
         self.outside = ""
         self._tree, self._journal, self._installation = tree, journal, installation
         self._outer_dir = outer_dir
+        self._home, self._pid = os.path.expanduser("~/"), os.getpid()
         self._open_files = WeakSet[IO[Any]]()
         self._aliases: tuple[str, ...] = ()
         self._exempt: tuple[str, ...] = ()
@@ -66,7 +71,23 @@ class CallPaths:
         alias = next(filter(text.startswith, self._aliases))
         if ".." in path and name_below(alias, normalized := os.path.normpath(path)) is None:
             return normalized
+        top = path[len(alias) :].partition("/")[0]
+        if alias == self._home and top in _USER_DIRECTORIES and not self._is_shared_directory(top):
+            return path
         return self._tree.root + path[len(alias) - 1 :]
+
+    def _is_shared_directory(self, name: str) -> bool:
+        return self._tree.known.get(name, MISSING).kind is Kind.DIRECTORY
+
+    def is_redirected(self, path: str) -> bool:
+        """Return whether a path refers to the client's directory, rather than to the node."""
+        return self._redirect(path) is not path
+
+    def _stop(self, message: str) -> NoReturn:
+        """Stop the call. In a thread or child, `Discarded` would kill a pool's worker, and so hang the call."""
+        if os.getpid() == self._pid and threading.current_thread() is threading.main_thread():
+            raise Discarded(message)
+        raise PermissionError(errno.EACCES, message)
 
     def _name_of(self, path: str) -> str | None:
         try:
@@ -83,7 +104,7 @@ class CallPaths:
             if operation not in ("lstat", "readlink") and self._escapes(path, operation):
                 _skip_source_lookup(path)
                 self.outside = self.outside or os.path.relpath(path, self._tree.root)
-                raise Discarded(f"{path} is outside the shared directory")
+                self._stop(f"{path} is outside the shared directory")
             return path
         if PROBE_PREFIX in name:
             raise FileNotFoundError(errno.ENOENT, "a private copy is not shared storage", path)
@@ -115,7 +136,8 @@ class CallPaths:
         if used:
             _skip_source_lookup(name)
             self.unshared.add(used)
-            raise Discarded(f"{used} is not shared")
+            stubs.mark_followed(used)  # a forked child has its own `unshared`
+            self._stop(f"{used} is not shared")
 
     def _record(self, name: str, path: str, operation: str) -> None:
         if operation == "append":
@@ -155,9 +177,9 @@ class CallPaths:
         """See ``PathObserver``. Raises `Discarded` for one of the client's paths, which a program would miss."""
         for alias in self._aliases if self.is_running else ():
             for path in re.findall(rf"""(?<![\w./-]){re.escape(alias[:-1])}(?![\w.-])[^\s'"]*""", text):
-                if self._redirect(path) is not path:
+                if self.is_redirected(path):
                     self.outside = self.outside or path
-                    raise Discarded(f"a program cannot use {path}")
+                    self._stop(f"a program cannot use {path}")
 
     def is_unshared(self, path: str) -> bool:
         """Return whether a path is a stub or below one, without using it."""

@@ -10,6 +10,7 @@ it counts as a use.
 from __future__ import annotations
 
 import os
+import posix  # unlike ``os``, it is not patched in a call's process
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -67,6 +68,10 @@ class Stubs:
         with suppress(OSError):  # it was deleted, or replaced by a file
             return os.readlink(f"{self._root}/{name}") == self._markers[self._groups[name]]
         return False
+
+    def mark_followed(self, group: str) -> None:
+        """Leave the trace of a use, which `find_followed` finds in any process."""
+        posix.access(self._markers[group], os.F_OK)
 
     def find_followed(self) -> set[str]:
         """Return the names whose stubs anyone has followed."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -61,6 +62,8 @@ class CallFiles:
             return None
         copy = self._copy = self._copy or self._create_copy()
         copy.update(shared, layers, launch.request.files, launch.context, self._workspace.link.report_claim)
+        if copy.paths.is_redirected(os.environ.get("TMPDIR") or "/tmp"):  # the program runs there
+            tempfile.tempdir = str(self._workspace.tmp_dir)
         submitted_code.place_modules(copy.tree.root, shared)
         self._is_in_copy = True
         TRACKERS.append(copy.journal)

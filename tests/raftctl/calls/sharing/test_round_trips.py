@@ -194,3 +194,17 @@ def test_client_gets_no_stale_snapshot_while_another_checks_for_changes(
     monkeypatch.setattr(directory.source, "is_quiet", lambda: concurrent.append(directory.peek()))
     assert directory.peek() is None
     assert concurrent == [None]
+
+
+@pytest.mark.parametrize("pattern", ["", ".config/tool"])
+def test_node_with_the_same_home_keeps_its_own_settings_and_caches(
+    home: Path, monkeypatch: pytest.MonkeyPatch, pattern: str
+) -> None:
+    monkeypatch.setenv("HOME", str(home))
+    create(home, ".config/tool", ".cache/tool", ".env")
+    worker = Worker(share(home, pattern), home.parent / "node")
+    worker.run(os.listdir)
+    worker.copy.paths.set_aliases([str(home)])
+    names = "a", ".env", ".cache/tool", ".config/tool"
+    redirected = [name for name in names if worker.copy.paths.is_redirected(f"{home}/{name}")]
+    assert redirected == ["a", ".env", *([pattern] if pattern else [])]
