@@ -35,7 +35,6 @@ class Setup(Struct, frozen=True):
         is_strict: whether calls fail if a module's variable differs from the submitter's, instead of warning.
         parent_objects: for nested calls, the modules' variables that their parent has changed. Each pickle holds the
             module and the value.
-        accumulators: the modules' variables, as dotted names, that only warn even if `is_strict`.
     """
 
     source: bytes = b""
@@ -47,7 +46,6 @@ class Setup(Struct, frozen=True):
     patch_key: str = ""
     is_strict: bool = False
     parent_objects: dict[tuple[str, str], bytes] = {}
-    accumulators: tuple[str, ...] = ()
 
 
 class Forwarding(Struct, frozen=True):

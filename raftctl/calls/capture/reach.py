@@ -31,13 +31,11 @@ class Reach:
     Attributes:
         places: the variables that they may read.
         names: those variables' names, and every identifier in the calls' code.
-        functions: the names of the user's functions that they may run.
     """
 
     def __init__(self) -> None:
         self.places: set[Home] = set()
         self.names: set[str] = set()
-        self.functions: set[str] = set()
         self._attributes = {"__getattr__"}  # the names in that code, without its strings
         self._modules: set[str] = set()  # those whose attributes calls may read
         self._roots: dict[int, object] = {}  # by id
@@ -67,7 +65,6 @@ class Reach:
 
     def _merge(self, search: _Search) -> None:
         self._attributes |= search.attributes
-        self.functions |= search.functions
         self.names |= search.attributes | search.strings
         attributes = self._attributes if _REFLECTION.isdisjoint(self._attributes) else self.names
         reaches_any = not _MODULE_LOOKUPS.isdisjoint(attributes)
@@ -90,7 +87,6 @@ class _Search:
         self.reached_modules: set[str] = set()
         self.attributes: set[str] = set()
         self.strings: set[str] = set()
-        self.functions: set[str] = set()
         self._places_by_id: dict[int, list[Home]] = defaultdict(list)
         self._seen: dict[int, object] = {}
         for module in ("__main__", *modules):
@@ -134,7 +130,6 @@ class _Search:
         self.places.update((variables["__name__"], name) for name in reads & variables.keys())
         names: set[str] = set()
         for inner in _iter_code(code):
-            self.functions.add(inner.co_name)
             names.update(part for name in inner.co_names for part in name.split("."))  # as in an import
             self.strings.update(item for item in inner.co_consts if type(item) is str and item.isidentifier())
         self.attributes |= names

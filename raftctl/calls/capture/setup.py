@@ -162,12 +162,7 @@ class InterpreterSetup:
         self.patch = tracker.patch
         setup, checksums = self.program
         if setup.snapshot is not tracker.snapshot or checksums is not tracker.checksums:
-            setup = replace(
-                self._base,
-                snapshot=tracker.snapshot,
-                patch_key=tracker.patch_key,
-                accumulators=tracker.accumulators,
-            )
+            setup = replace(self._base, snapshot=tracker.snapshot, patch_key=tracker.patch_key)
             self._publish(setup, tracker.checksums, tracker.blobs)
         if change and not is_reloaded:  # after the update, because a warning can be an error
             tracker.warn(change.causes[0], change.rewound, has_new_processes=change.needs_processes)

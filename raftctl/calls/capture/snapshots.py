@@ -17,7 +17,6 @@ from typing import Any
 from msgspec import msgpack
 
 from raftctl.calls.capture import main_file
-from raftctl.calls.capture.accumulators import find_accumulators
 from raftctl.calls.capture.main_module import MAIN_TRACKER
 from raftctl.calls.capture.module_variables import ModuleVariables
 from raftctl.calls.capture.modules import MODULE_TRACKER
@@ -66,7 +65,6 @@ class SnapshotTracker:
         snapshot, blobs: what the runtime environment holds, and its blobs by digest.
         patch, patch_key: the encrypted difference between that and the current snapshot, if any, and its key.
         checksums: see ``MainProgram.checksums``.
-        accumulators: see ``Setup.accumulators``.
     """
 
     def __init__(
@@ -85,7 +83,6 @@ class SnapshotTracker:
         self.snapshot, self.blobs = Snapshot(epoch=-1), dict[str, bytes]()
         self.patch, self.patch_key = "", cipher.new_key()
         self.checksums: dict[str, dict[str, int]] = {}
-        self.accumulators: tuple[str, ...] = ()
         self._has_initializer, self._is_strict = has_initializer, is_strict
         self._is_shared = is_shared
         self._reach = Reach()
@@ -155,11 +152,8 @@ class SnapshotTracker:
                 self.snapshot, self.blobs, self.patch = snapshot, blobs, ""
             self._version = self.variables.version
         if self._has_stale_checksums or self.checksums.keys() != MODULE_TRACKER.checked_modules.keys():
-            checksums = self._read_checksums()
-            places = [(module, name) for module in checksums for name in checksums[module]]
-            accumulators = find_accumulators(places, self._reach) if self._is_strict else ()
-            if (checksums, accumulators) != (self.checksums, self.accumulators):
-                self.checksums, self.accumulators = checksums, accumulators
+            if (checksums := self._read_checksums()) != self.checksums:
+                self.checksums = checksums
             self._has_stale_checksums = False
 
     def _read_checksums(self) -> dict[str, dict[str, int]]:
@@ -181,8 +175,10 @@ class SnapshotTracker:
         }
         selected: dict[str, dict[str, int]] = {module: {} for module in checksums}
         for (module, key), place in places.items():
-            value_id = id(read_variable(place))
-            if not (place in sent or value_id in sent_ids or (place[1], value_id) in accepted):
+            value = read_variable(place)
+            if _is_memo(place[1], value):
+                continue
+            if not (place in sent or id(value) in sent_ids or (place[1], id(value)) in accepted):
                 selected[module][key] = checksums[module][key]
         return selected
 
@@ -225,6 +221,11 @@ def _link_to_variable(value: Any, variables: Mapping[str, Any], references: Refe
 def _format_place(place: Place) -> str:
     """Return a variable's name, such as ``MODEL`` or ``config.CFG``."""
     return ".".join(place).removeprefix("__main__.")
+
+
+def _is_memo(name: str, value: object) -> bool:
+    """Return whether a variable is a memoization table, which a serial run before the pool may have filled."""
+    return issubclass(type(value), dict) and "memo" in name.lower().split("_")
 
 
 def _is_filtered(text: str) -> bool:

@@ -1,4 +1,4 @@
-"""Summarizes which variables each function in the user's source code writes to. Names are matched without types."""
+"""Summarizes which variables each function in the user's source code rebinds. Names are matched without types."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ from typing import TypeAlias
 Dotted: TypeAlias = tuple[str, ...]
 """A global or a parameter, followed by attribute names."""
 
-_INSERTING_METHODS = frozenset(("add", "append", "appendleft", "extend", "insert", "setdefault", "update"))
-_EMPTY_VALUES = frozenset(("0", "0.0", "[]", "{}", "dict()", "list()", "set()"))
 _FUNCTION_TYPES = ast.FunctionDef, ast.AsyncFunctionDef
 
 
@@ -22,17 +20,12 @@ class Scope:
 
     Attributes:
         calls: the names of the functions and methods that it calls.
-        assigned: what it rebinds, except to zero or an empty container.
-        filled: the containers that it inserts into.
-        incremented: the targets of its augmented assignments.
+        assigned: what it rebinds.
     """
 
     name: str = ""
-    is_method: bool = False
     calls: set[str] = field(default_factory=set)
     assigned: set[Dotted] = field(default_factory=set)
-    filled: set[Dotted] = field(default_factory=set)
-    incremented: set[Dotted] = field(default_factory=set)
 
 
 def parse(source: str | bytes) -> list[ast.stmt]:
@@ -44,14 +37,13 @@ def parse(source: str | bytes) -> list[ast.stmt]:
         return []
 
 
-def list_scopes(statements: Iterable[ast.AST], name: str = "", *, is_method: bool = False) -> list[Scope]:
+def list_scopes(statements: Iterable[ast.AST], name: str = "") -> list[Scope]:
     """Return the scope of these statements, followed by those of the functions within them."""
     nodes = list(_walk_scope(statements))
-    scopes = [_summarize(nodes, Scope(name, is_method))]
-    methods = {item for node in nodes if isinstance(node, ast.ClassDef) for item in node.body}
+    scopes = [_summarize(nodes, name)]
     for node in nodes:
         if isinstance(node, _FUNCTION_TYPES):
-            scopes += list_scopes(node.body, node.name, is_method=node in methods)
+            scopes += list_scopes(node.body, node.name)
     return scopes
 
 
@@ -72,39 +64,20 @@ def _walk_scope(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
             pending += ast.iter_child_nodes(node)
 
 
-def _summarize(nodes: list[ast.AST], scope: Scope) -> Scope:
+def _summarize(nodes: list[ast.AST], name: str) -> Scope:
     own = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
     own.difference_update(*(node.names for node in nodes if isinstance(node, ast.Global)))
-    if scope.name == "__init__":
+    if name == "__init__":
         own.add("self")  # a new object
-    writes: dict[ast.AST, set[Dotted]] = {}
-    for node in nodes:  # a statement precedes its targets
+    scope = Scope(name)
+    for node in nodes:
         match node:
-            case ast.AugAssign(target=target):
-                writes[target] = scope.incremented
-            case ast.Assign(targets=targets, value=value) if _is_empty(value):
-                parts = (part for target in targets for part in getattr(target, "elts", [target]))
-                writes |= {part: set() for part in parts if not isinstance(part, ast.Subscript)}
-            case ast.Subscript(ctx=ast.Store()):
-                writes.setdefault(node, scope.filled)
             case ast.Name(ctx=ast.Store()) | ast.Attribute(ctx=ast.Store()):
-                writes.setdefault(node, scope.assigned)
-            case ast.Call(func=ast.Name(id=name)):
-                scope.calls.add(name)
-            case ast.Call(func=ast.Attribute(value=owner, attr=name)):
-                scope.calls.add(name)
-                if name in _INSERTING_METHODS:
-                    writes[owner] = scope.filled
-    for written, found in writes.items():
-        if (dotted := _to_dotted(written)) and dotted[0] not in own:
-            found.add(dotted)
+                if (dotted := _to_dotted(node)) and dotted[0] not in own:
+                    scope.assigned.add(dotted)
+            case ast.Call(func=ast.Name(id=function) | ast.Attribute(attr=function)):
+                scope.calls.add(function)
     return scope
-
-
-def _is_empty(value: ast.expr) -> bool:
-    if isinstance(value, ast.Tuple):
-        return all(map(_is_empty, value.elts))
-    return len(list(ast.iter_child_nodes(value))) <= 1 and ast.unparse(value) in _EMPTY_VALUES
 
 
 def _to_dotted(node: ast.AST) -> Dotted:

@@ -67,14 +67,6 @@ def read_variables(name: str) -> dict[str, Any]:
     return vars(module).copy() if type(module) is ModuleType else {}
 
 
-def list_attributes(value: object) -> list[str]:
-    """Return the names of a class's or an instance's own attributes."""
-    items = _class_dict(value).items() if issubclass(type(value), type) else _iter_attributes(value)
-    with suppress(Exception):  # as in `checksum_module`
-        return [name for name, _ in items if type(name) is str]
-    return []
-
-
 def _class_settings(cls: type, module: str) -> dict[str, Any]:
     """Return a class's public data attributes, if this module defines it."""
     if _class_module(cls) != module or issubclass(type(cls), EnumType):

@@ -269,8 +269,7 @@ class CallProcess:
         """
         received_ids = {id(read_variable(home)) for home in self.stored.received}
         for path in self.modules.iter_differences(received_ids):
-            setup = _get_program().setup
-            if setup.is_strict and path not in setup.accumulators:
+            if _get_program().setup.is_strict:
                 self._differing_variable, SETUP.is_broken = path, True
                 raise self._module_error("has run, but its result is discarded")
             text = f"{unsent_state.MESSAGE.format(path)}\n{unsent_state.hint_for(path)}"

@@ -4,9 +4,8 @@ The client sends a checksum of each variable that does not travel (``checksums``
 before the first call, or after the current one. The first lets a process make its own changes. The second accepts what
 a lazy load or another import has set up in the same way as in the client.
 
-A forking pool would have seen these changes, so a difference is an error there, except in ``Setup.accumulators``. loky,
-Dask and Celery send no module state either, so clients, joblib and jobs only warn. Sending whole modules would
-overwrite a remote node's paths.
+A forking pool would have seen these changes, so a difference is an error there. loky, Dask and Celery send no module
+state either, so clients, joblib and jobs only warn. Sending whole modules would overwrite a remote node's paths.
 """
 
 from __future__ import annotations

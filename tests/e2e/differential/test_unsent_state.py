@@ -179,48 +179,26 @@ def test_difference_breaks_the_pool_unless_it_is_accepted_by_name(
 
 
 SOLVER = """
-memo, calls, history, options, settings = {0: 0, 1: 1}, 0, [], {}, None
+memo, vocabulary = {0: 0, 1: 1}, {}
 def fib(n):
-    global calls
-    calls += 1
     if n not in memo: memo[n] = fib(n - 1) + fib(n - 2)
     return memo[n]
-def reset():
-    global memo, calls
-    memo, calls = {}, 0
-class Memoized:
-    def __init__(self, function): self.function, self.results = function, {}
-    def __call__(self, n): return self.results.setdefault(n, self.function(n))
-square = Memoized(lambda n: n * n)
-def solve(n):
-    history.append(n)
-    return fib(n) + square(n)
-def set_option(name, value): options[name] = value
-def get_option(): return options.setdefault("depth", 1)
-def get_settings(name="default"):
-    global settings
-    settings = settings or name
-    return settings
+def encode(word): return vocabulary.setdefault(word, len(vocabulary))
 """
 
 
-def test_serial_run_before_a_pool_only_warns_but_settings_raise(
+def test_serial_run_before_a_pool_may_fill_only_a_memo(
     one_slot_cluster: ProcessCluster, tmp_path: Path
 ) -> None:
     (tmp_path / "solver.py").write_text(SOLVER)
     program = """
         import solver
-        expected = [solver.solve(n) for n in range(30)]
-        with raftctl.Pool() as pool:
-            assert pool.apply(solver.solve, [0]) == 0
-            assert pool.map(solver.solve, range(30)) == expected
-        solver.set_option("depth", 2)
-        solver.get_settings("production")
-        for function in solver.get_option, solver.get_settings:
-            with Pool() as pool: assert "is broken" in str(pool.submit(function).exception())
+        expected = [solver.fib(n) for n in range(30)]
+        with raftctl.Pool() as pool: assert pool.map(solver.fib, range(30)) == expected
+        solver.encode("a"), solver.encode("b")
+        with Pool() as pool: show(pool.submit(solver.encode, "b").exception())
     """
-    warned = run(one_slot_cluster.environment, tmp_path, program)
-    assert sorted(warned) == ["solver.calls", "solver.history", "solver.memo", "solver.square"]
+    assert run(one_slot_cluster.environment, tmp_path, program) == ["solver.vocabulary"]
 
 
 def test_job_warns_on_its_stderr(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
