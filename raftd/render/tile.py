@@ -191,7 +191,8 @@ class LoadedScene:
         image = _mitsuba().render(self._scene, sensor=self._sensor, spp=samples, seed=seed)
         if tuple(image.shape) != (rect.height, rect.width, CHANNELS):
             raise InvalidRequest(f"the scene renders shape {tuple(image.shape)}; expected three channels")
-        values = array.array("f", image.memview().tobytes())
+        # Mitsuba 3.7 has no `memview`, and must convert each float in Python.
+        values = array.array("f", image.memview().tobytes() if hasattr(image, "memview") else image.array)
         if sys.byteorder == "big":
             values.byteswap()
         return values.tobytes()
