@@ -24,7 +24,7 @@ from raftd.calls.sharing.layers import list_layers
 from raftd.errors import UnsafePath
 from raftd.spec.records import BlobRef
 from raftd.tasks.context import TaskContext
-from tests.raftctl.calls.sharing.test_snapshots import create, read_kinds, share
+from tests.raftctl.calls.sharing.directories import create, read_kinds, share
 
 
 class Outcome(NamedTuple):

@@ -1,24 +1,20 @@
 """Layers, conflicts and what a snapshot reveals, without a cluster."""
 
 import io
-import os
 from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftctl.calls.sharing.directory import SharedDirectory
 from raftctl.calls.sharing.installer import Installer
 from raftctl.calls.sharing.layer_stack import LayerStack
-from raftctl.calls.sharing.selection import Selection
 from raftctl.client.blobs.spooled import open_data
 from raftd.calls.sharing.changes import Change, Report, find_conflicts
 from raftd.calls.sharing.entries import Entry, Kind
-from raftd.calls.sharing.layers import LayerReader, list_layers
 from raftd.calls.sharing.watcher import Watcher
-from raftd.environment.runtime_env import SharedRoot
 from raftd.errors import UnsafePath
+from tests.raftctl.calls.sharing.directories import create, read_kinds, share
 from tests.support import EFFORT
 
 NAMES = st.sampled_from("abcdefgh")
@@ -47,25 +43,6 @@ def test_increment_is_applied_only_to_the_version_that_it_saw(lags: list[int]) -
         if not find_conflicts({"n": Change(Kind.FILE, str(seen))}, {"n": Entry(Kind.FILE, str(counter))}):
             counter, applied_count = seen + 1, applied_count + 1
         assert counter == applied_count
-
-
-def share(root: Path, *patterns: str) -> SharedDirectory:
-    source = Selection(str(root), "", patterns, created := set[str](), lists_directories=True)
-    return SharedDirectory(str(root), SharedRoot(os.urandom(32), limit_bytes=10**6), source, created)
-
-
-def read_kinds(directory: SharedDirectory) -> dict[str, Kind]:
-    snapshot, kinds = directory.take_snapshot(), dict[str, Kind]()
-    for version, digest in list_layers(snapshot.files):
-        index = LayerReader(open_data(snapshot.blobs[digest]), directory.shared.key, version).read_index()
-        kinds |= {name: record.entry.kind for name, record in index.items()}
-    return kinds
-
-
-def create(root: Path, *names: str) -> None:
-    for name in names:
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text("plaintext")
 
 
 def test_whole_directory_omits_hidden_names_and_environments(tmp_path: Path) -> None:

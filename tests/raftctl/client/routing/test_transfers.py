@@ -7,6 +7,7 @@ Faults are keyed by RPC method: each entry in a node's ``failures`` fails one RP
 
 from __future__ import annotations
 
+import pkgutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -99,7 +100,7 @@ async def test_upload_is_retried_if_half_close_fails(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Simulate gRPC's error for a connection that breaks at exactly this point.
-    done_writing = grpc.aio._call.StreamUnaryCall.done_writing
+    done_writing = pkgutil.resolve_name("grpc.aio._call.StreamUnaryCall.done_writing")
 
     async def fail_once(_: object) -> None:
         monkeypatch.setattr("grpc.aio._call.StreamUnaryCall.done_writing", done_writing)
