@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import locale
 import os
+import re
 import select
 import shutil
 import sys
@@ -137,14 +138,18 @@ def notify(options: GlobalOptions, text: str) -> None:
 def print_error(text: str, *, title: str = "") -> None:
     """Print to stderr regardless of ``-q``, with `title` in red if colour is enabled.
 
+    On a terminal, errors, warnings and notes wrap at spaces. Other lines may be commands to paste, so they stay whole.
     Write errors, such as a full disk, are ignored so that the command can continue.
     """
     _progress_line.remove()
-    if title:
-        use_colour = sys.stderr.isatty() and "NO_COLOR" not in os.environ
-        title = f"{typer.style(title, fg='red') if use_colour else title} "
+    lines = _sanitize_lines(f"{title} {text}" if title else text).split("\n")
+    text = "\n".join(
+        wrap_at_spaces(line, stderr=True) if line.startswith(_LABELS) else line for line in lines
+    )
+    if title and sys.stderr.isatty() and "NO_COLOR" not in os.environ:
+        text = typer.style(title, fg="red") + text.removeprefix(title)
     try:
-        typer.echo(title + _sanitize_lines(text), err=True)
+        typer.echo(text, err=True)
     except OSError:
         _discard(sys.stderr)
 
@@ -292,12 +297,24 @@ def stdout_width() -> int:
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else _pipe_width()
 
 
+_LABELS = ("error: ", "warning: ", "note: ")
+_SUGGESTION = re.compile(r"`[^`]*`|(?<!^error: )(?<!^warning: )(?<!^note: )(\btry: |\braftctl |(?<=: )--).*")
+"""A quoted command, or the rest of a message from a hint, a command or an option that does not start it."""
+
+_UNBREAKABLE_SPACE = "\ud800"  # no decoded text contains this surrogate
+
+
 def wrap_at_spaces(line: str, *, stderr: bool = False) -> str:
-    """Wrap a line for a terminal, which would break it inside a word. Redirected output keeps it whole, for grep."""
+    """Wrap a line for a terminal, which would break it inside a word. Redirected output keeps it whole, for grep.
+
+    A suggestion at its end is not split, so that it can be pasted.
+    """
     if not (sys.stderr if stderr else sys.stdout).isatty():
         return line
-    width = make_console(stderr=stderr).width
-    return textwrap.fill(line, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    width = make_console(stderr=stderr).width or UNLIMITED_WIDTH  # rich accepts COLUMNS=0
+    line = _SUGGESTION.sub(lambda match: match[0].replace(" ", _UNBREAKABLE_SPACE), line)
+    text = textwrap.fill(line, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    return text.replace(_UNBREAKABLE_SPACE, " ")
 
 
 def _pipe_width() -> int:

@@ -216,7 +216,7 @@ async def print_task(
     if note := describe_resume(task):
         output.notify(options, note)
     if task.state in (TaskState.FAILED, TaskState.CANCELLED):
-        output.notify(options, views.tasks.format_outcome(task))
+        output.notify(options, output.wrap_at_spaces(views.tasks.format_outcome(task), stderr=True))
     return is_complete and not error
 
 

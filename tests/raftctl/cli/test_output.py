@@ -14,6 +14,7 @@ import pytest
 from rich.text import Text
 
 from raftctl.api.task_client import TaskClient
+from raftctl.cli import output
 from raftctl.commands.status.terminal import AlternateScreen
 from raftd.errors import ExitCode, TaskNotFound, Unauthenticated
 from raftd.pb import scheduler_pb2 as pb
@@ -179,6 +180,39 @@ def test_invalid_terminal_size_is_ignored(cli: CliRunner, monkeypatch: pytest.Mo
         monkeypatch.setenv("LINES", columns)
         for argv in (("status",), ("task", "list")):
             assert cli(*argv).code == 0, columns
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["error: t4 and t5 have no", "  result"],
+        ["error: --sort: there is no", "  such column"],
+        ["note: data/ is omitted:", "  --in data"],
+        ["warning: t4 has failed;", "  try: git add model.py"],
+        ["note: to continue:", "  raftctl retry t4"],
+        ["note: add them with", "  `pip download uv` first"],
+    ],
+)
+def test_messages_wrap_between_words_and_outside_commands(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], lines: list[str]
+) -> None:
+    message = " ".join(map(str.strip, lines))
+    command = "pip download --dest=wheels numpy scipy"
+    monkeypatch.setenv("COLUMNS", "28")
+
+    output.print_error(message)
+    with on_terminal(monkeypatch, 28) as terminal:
+        output.print_error(f"{message}\n{command}")
+
+    assert capsys.readouterr().err == f"{message}\n"
+    assert terminal.text().splitlines() == [*lines, command]
+
+
+def test_error_is_printed_on_a_terminal_without_a_width(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "0")
+    with on_terminal(monkeypatch) as terminal:
+        output.print_error("t4 has no result", title="error:")
+    assert terminal.screen()[0] == "error: t4 has no result"
 
 
 async def test_screen_rewrites_only_changed_lines(monkeypatch: pytest.MonkeyPatch) -> None:
