@@ -26,10 +26,12 @@ class Call(Struct, eq=False):
         pickled: the pickled call. Released once the cluster accepts it.
         blobs: additional input blobs shared with other calls, by digest.
         arguments: futures passed as arguments, which must complete before the call is sent.
+        parts: the digests of the blobs that hold parts of its payload.
         refs: objects to keep alive until the call finishes.
         parent: the task id and attempt number whose failure cancels the call.
         directory: the one that it runs in a copy of, on a node that cannot see it.
         snapshot: that directory's layers. Released once the cluster accepts it.
+        layers: their digests, from then on.
     """
 
     future: Future[Any]
@@ -48,6 +50,7 @@ class Call(Struct, eq=False):
     parts: tuple[str, ...] = ()
     directory: SharedDirectory | None = None
     snapshot: Snapshot = NO_SNAPSHOT
+    layers: tuple[str, ...] = ()
 
     @property
     def is_tied(self) -> bool:
@@ -65,6 +68,10 @@ class Call(Struct, eq=False):
         parts = {digest: part.data for digest, part in self.pickled.parts.items()}
         return {**self.blobs, **self.snapshot.blobs, **parts}
 
+    def list_releasable(self) -> list[str]:
+        """Return the digests of the input blobs that only calls use."""
+        return [*self.parts, *self.snapshot.blobs]
+
     def measure(self) -> None:
         """Set `stored_bytes` and `parts`."""
         self.stored_bytes = self.stored_bytes or self.pickled.count_new_bytes()
@@ -72,6 +79,7 @@ class Call(Struct, eq=False):
 
     def drop_payload(self) -> None:
         """Free the pickle."""
+        self.layers = tuple(self.snapshot.blobs)
         self.pickled, self.snapshot = NO_CALL, NO_SNAPSHOT
 
     def encode(self) -> pb.Submission:

@@ -21,7 +21,7 @@ class CallState(Struct, eq=False):
         is_named: whether another program can collect the call, so that an interrupt does not cancel it.
         is_cleanup: whether an interrupt's handler needs the call, although `submitted_s` does not show that.
         is_cancel_requested: whether ``Client.cancel`` is cancelling its task, which then does not count as a failure.
-        result_bytes: the size of the pickled result or exception.
+        result_bytes: the size of the pickled result or exception, and of the files that came with it.
         write_error: why its stdout could not be forwarded. Set before the future completes.
         file_error: why its files were not delivered. It replaces the call's outcome.
         failures: see `futures.watch_failure`.

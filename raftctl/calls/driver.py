@@ -208,6 +208,7 @@ class CallDriver:
     def deliver(self, task: Call, end: pb.TaskFinished, data: bytes, *, installed_bytes: int | None) -> None:
         """See `ExchangeOwner`."""
         if installed_bytes is not None:  # otherwise its files stay uncollected
+            state_of(task.future).result_bytes += installed_bytes
             self._releaser.on_delivered(task, end, len(data) + installed_bytes, has_files=True)
         self.results.complete(task.future, end, data)
         self.stream.send()

@@ -122,7 +122,8 @@ class FileExchange:
             if isinstance(data, SpooledBlob) and not self._blobs.are_stored([digest])
         }
         if large:
-            await show_upload(self._stream.outages.retry(partial(self._blobs.store, large)), large.values())
+            store = partial(self._blobs.store, large, arguments=large)
+            await show_upload(self._stream.outages.retry(store), large.values())
 
     def _fail(self, call: Call, error: Exception) -> None:
         self._stream.core.remove(call)
@@ -215,9 +216,12 @@ class FileExchange:
     # --- background work ----------------------------------------------------------------------------------------------
 
     async def drain(self) -> None:
-        """Wait for the files of the calls that have finished."""
-        while self.delivering and self._tasks:
+        """Wait for the files of the calls that have finished. Those of cancelled calls stay uncollected."""
+        while self._tasks and not all(call.future.done() for call in self.delivering.values()):
             await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
+        if self.delivering:
+            self.stop()
+            await self._run(lambda: None)  # exiting would leave the call that is being installed half written
 
     def stop(self) -> list[asyncio.Task[None]]:
         """Forget all calls. Return the cancelled asyncio tasks for the caller to await."""

@@ -1,7 +1,7 @@
 """Frees the cluster's copies of large arguments and results, once their calls are delivered or cancelled.
 
 The replicated side is ``raftd.scheduler.rules.release``. Releasing is best effort: whatever a client misses expires
-with its task record.
+with its task record. The layers of a shared directory are released once newer ones have superseded them.
 
 Only the client knows that a result has arrived. Deleting arguments when a task succeeds would make a loop of calls
 upload a shared table for each one.
@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from raftctl.calls.call import Call
+from raftctl.calls.sharing.directory import SharedDirectory
 from raftctl.client.blobs.cache import CachingBlobStore
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.sender import Sender
@@ -54,6 +55,7 @@ class Releaser:
         self._task_ids: list[str] = []
         self._cancelled: list[Call] = []  # they may get their ids later
         self._due_s: dict[str, float] = {}  # when to release each part, by digest
+        self._layers: dict[str, SharedDirectory] = {}  # those that calls have used, by digest
         self._size_bytes = 0
         self._recent_parts: deque[str] = deque(maxlen=PART_HISTORY)
         self._is_used = self._is_flushing = False
@@ -70,12 +72,14 @@ class Releaser:
         if (size_bytes > limit_bytes or call.parts or has_files) and call.is_tied:
             self._task_ids.append(end.task_id)
             self._add(call, size_bytes)
+        self._track_layers(call)
 
     def on_cancelled(self, call: Call) -> None:
         """Release a cancelled call. It may already have a large result if earlier calls had one."""
         if (call.parts or self._is_used) and call.is_tied:
             self._cancelled.append(call)
             self._add(call, 0)
+        self._track_layers(call)
 
     async def flush(self, timeout_s: float) -> None:
         """Release everything now, and give up after the timeout."""
@@ -94,14 +98,28 @@ class Releaser:
         task, self._task = self._task, None
         return [task] if task is not None and not task.done() and task.cancel() else []
 
+    def _track_layers(self, call: Call) -> None:
+        """Remember a call's layers, and release those that their directory has superseded."""
+        if call.directory is None or self._layers.keys() == set(call.layers):
+            return
+        self._layers |= dict.fromkeys(call.layers, call.directory)
+        for digest, directory in list(self._layers.items()):
+            if not directory.has_layer(digest):
+                del self._layers[digest]
+                self._due_s[digest] = 0
+                self._schedule(0)
+
     def _add(self, call: Call, size_bytes: int) -> None:
         self._is_used = True
-        if self._task is None or self._task.done():
-            self._wakeup = asyncio.Event()  # an `AsyncClient` may have moved to another event loop
-            self._task = asyncio.create_task(self._run())
         for digest in call.parts:
             self._due_s[digest] = time.monotonic() + (LINGER_S if digest in self._recent_parts else 0)
         self._recent_parts.extend(call.parts)
+        self._schedule(size_bytes)
+
+    def _schedule(self, size_bytes: int) -> None:
+        if self._task is None or self._task.done():
+            self._wakeup = asyncio.Event()  # an `AsyncClient` may have moved to another event loop
+            self._task = asyncio.create_task(self._run())
         # This call does not count yet, so that the next one can still reuse a very large argument.
         if self._size_bytes >= BATCH_BYTES:
             self._wakeup.set()
@@ -125,6 +143,7 @@ class Releaser:
             del self._due_s[digest]
         # These return with the calls that use them.
         in_use = {digest for call in self._list_calls() for digest in call.pickled.parts or call.parts}
+        in_use.update(*(call.snapshot.blobs or call.layers for call in self._list_calls()))
         digests = [digest for digest in due if digest not in in_use]
         self._blobs.invalidate(digests)
         return task_ids, digests

@@ -294,3 +294,25 @@ def test_rerun_attempts_leave_nothing_and_checkpoints_keep_changes(run: Runner) 
         assert (read("log"), read("in/a")) == ("xyz", "a!")
         assert not os.path.exists("top") and not os.path.exists("unsaved")
     """)
+
+
+def test_ctrl_c_leaves_files_that_have_not_arrived_uncollected(run: Runner) -> None:
+    run("""
+        import asyncio, signal
+        from raftctl.client.blobs.store import BlobStore
+
+        async def stall(*_):
+            os.kill(os.getpid(), signal.SIGINT)
+            await asyncio.Event().wait()
+
+        BlobStore.receive = stall
+        signal.alarm(60)
+        try:
+            with Client() as client:
+                future = client.call(Path("out/large").write_bytes, b"x" * 2_000_000)
+                future.result()
+        except KeyboardInterrupt:
+            assert os.listdir("out") == []
+        shell(f"raftctl result {future.task_id} --into rescued")
+        assert os.path.getsize("rescued/out/large") == 2_000_000
+    """)

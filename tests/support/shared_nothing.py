@@ -35,17 +35,21 @@ class SharedNothingCluster:
 
 @contextmanager
 def shared_nothing_cluster(
-    directory: Path, size: int = 2, *, non_root: bool = False, backup: Path | None = None
+    directory: Path, size: int = 2, *, non_root: bool = False, backup: Path | None = None, disk_size: str = ""
 ) -> Iterator[SharedNothingCluster]:
     """Start the members m1, m2 and so on in an empty directory. The test needs the `hosts` marker.
 
     Args:
         backup: a backup to restore. The hosts get hard links, so it must be on the same file system.
+        disk_size: if given, each member keeps its data on its own tmpfs of this size, ``~/disk``.
     """
     names = [f"m{number}" for number in range(1, size + 1)]
     with network(*names, "laptop", directory=directory) as hosts:
         for host in hosts.values():
             host.isolate_files()
+            if disk_size and host.name in names:
+                host.run(f"mkdir disk && mount -t tmpfs -o size={disk_size},mode=700 tmpfs disk")
+                host.variables["XDG_STATE_HOME"] = str(host.home / "disk")
         *nodes, client = (host.as_non_root() if non_root else host for host in hosts.values())
         if backup is not None:
             for host in hosts.values():

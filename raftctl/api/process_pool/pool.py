@@ -33,6 +33,7 @@ from raftctl.calls.capture.setup import InterpreterSetup
 from raftctl.calls.completer import WorkerThread
 from raftctl.calls.executor.map_calls import MapCalls
 from raftctl.calls.maps.fixed_chunks import Row, validate_chunksize
+from raftctl.calls.maps.map_env import are_lazy
 from raftctl.calls.maps.outcomes import Deferred
 from raftctl.client.process import weak_sets
 from raftctl.client.process.exit import register_exit_hook
@@ -50,7 +51,7 @@ R = TypeVar("R", bound=Result)
 
 # How far one `imap` reads ahead of its results.
 READ_AHEAD_ITEMS = 100_000  # enough for full chunks of very short calls
-READ_AHEAD_BYTES = 32 * 1024 * 1024  # of pickled arguments and results
+READ_AHEAD_BYTES = 32 * 1024 * 1024  # of pickled arguments, results and the files that calls write
 READ_AHEAD_FACTOR = 16  # items per finished call, because a few results say little about the size of the next
 MIN_ITEMS_PER_SLOT = 2  # even if they are larger
 SLOT_POLL_S = 10.0  # the cluster may grow while it waits
@@ -317,7 +318,7 @@ class Pool(cpython.BasePool):
         with self._submitting(iterator_type, progress) as (results, delivery):
             self._progress.add(progress)
             calls = MapCalls(self._executor, self._calls, func, delivery)
-            calls.capture()
+            calls.capture(has_lazy_input=are_lazy([iterable]))
             args = iterable, calls, results, delivery, progress
             threading.Thread(target=self._feed, args=args, name="raftctl-imap", daemon=True).start()
         return results

@@ -60,6 +60,7 @@ class MapCalls:
         self._auto_chunk = auto_chunk and self._has_default_submit and state.allows_chunking
         self._forecast = forecast
         self._is_captured = False
+        self._refreshes_files = True
         self._outcomes = outcomes
         self._futures: dict[int, concurrent.futures.Future[Any]] = {}  # of unread unchunked calls, by index
         self.chunkers: list[ChunkDriver] = []
@@ -84,9 +85,14 @@ class MapCalls:
         results = interrupts.iter_interruptible(results, self.interrupt)
         return results if self._progress is None else iter_with_progress(results, self._progress)
 
-    def capture(self) -> None:
-        """Pickle the function and its environment now, for all later calls, even if they cannot share a task."""
-        self._is_captured = True
+    def capture(self, *, has_lazy_input: bool = True) -> None:
+        """Pickle the function and its environment now, for all later calls, even if they cannot share a task.
+
+        Args:
+            has_lazy_input: see `are_lazy`. Without it, all calls count as submitted now, so the files that the first
+                ones write are not uploaded again for the others.
+        """
+        self._is_captured, self._refreshes_files = True, has_lazy_input
         self._env.is_frozen = True
         with self._state.submitter.batch(self._env):
             self._start_chunking()
@@ -176,6 +182,8 @@ class MapCalls:
             ):  # the item names further variables, and a chunk has one environment
                 self._replace_chunker(self._function[0], env)
         chunker, placeholder = self._chunker
+        if (directory := self._function[0].directory) and (self._refreshes_files or not chunker.call_count):
+            directory.request()
         return len(pickled) if chunker.add(args, pickled, placeholder) else None
 
     def _iter_results(self, rows: Iterator[Row] | None, deadline_s: float | None) -> Generator[Any]:

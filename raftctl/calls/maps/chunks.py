@@ -157,8 +157,6 @@ class ChunkDriver(Future[None]):
                 self._refs[index] = args
             self._outcomes.append(placeholder)
             self.call_count += 1
-            if self._function.directory is not None:
-                self._function.directory.request()
             self._core.pending.append(pickled + encode_item(index))
         if not self._wakeup_pending and (self._timer is None or self._core.is_ready):
             self._wake()

@@ -25,7 +25,7 @@ class Outcomes:
     Attributes:
         count: the number of items appended so far, and thus the next one's index.
         read_count: likewise, for popped items.
-        result_bytes: the total pickled size of the results that chunk drivers have stored.
+        result_bytes: the total size of the results and files that chunk drivers have stored.
     """
 
     def __init__(self) -> None:

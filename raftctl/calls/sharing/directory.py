@@ -76,6 +76,10 @@ class SharedDirectory:
         """Share these files too. Non-blocking."""
         self._code.update(names)
 
+    def has_layer(self, digest: str) -> bool:
+        """Return whether a layer is part of the latest snapshot. Non-blocking."""
+        return any(digest == current for _, current, _ in self._stack.blobs)
+
     def entry_of(self, name: str) -> Entry:
         """Return what was last sent for a name."""
         return self._records.get(name, _NOT_SENT).entry

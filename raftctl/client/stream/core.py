@@ -76,7 +76,6 @@ class AwaitedTask(Protocol):
         template: the submission, without payload and request id.
         request_id: the idempotency key. Empty until the task is first sent.
         stored_bytes: the cluster storage that it adds, excluding data shared with earlier tasks.
-        parts: the digests of the blobs that hold parts of its payload.
         was_reuploaded: whether it has used its one retry after a missing blob.
         is_attached: whether it already existed, and so does not count as in flight.
         may_be_retried: whether the next reported failure may predate a retry. See `StreamCore.rejoin`.
@@ -86,7 +85,6 @@ class AwaitedTask(Protocol):
     stage: Stage
     request_id: str
     stored_bytes: int
-    parts: tuple[str, ...]
     was_reuploaded: bool
     is_attached: bool
     may_be_retried: bool
@@ -105,8 +103,11 @@ class AwaitedTask(Protocol):
     def input_blobs(self) -> dict[str, BlobData]:
         """Return the contents of all input blobs, by digest."""
 
+    def list_releasable(self) -> list[str]:
+        """Return the digests of the input blobs that a release may delete."""
+
     def measure(self) -> None:
-        """Set `stored_bytes` and `parts`."""
+        """Set `stored_bytes`."""
 
     def drop_payload(self) -> None:
         """Free the payload, which the cluster has accepted."""

@@ -131,7 +131,7 @@ class TaskStream(Generic[T]):
         """Upload the input blobs that these tasks share."""
         # After a release has deleted a task's arguments once, a second one must not.
         is_releasable = all(task.is_tied and not task.was_reuploaded for task in tasks)
-        arguments = tasks[0].parts if is_releasable else ()
+        arguments = tasks[0].list_releasable() if is_releasable else ()
         try:
             await self.outages.retry(partial(self._blobs.store, tasks[0].input_blobs(), arguments))
         except Exception as error:  # any error must reach the observer, or it would wait forever
