@@ -16,6 +16,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.transfers import TransferDisplay
 from raftctl.client.blobs import progress
+from raftctl.client.blobs.groups import GROUP_BYTES
 from raftctl.client.blobs.progress import Step, observe, track
 from raftd.files.packing import pack
 from tests.raftctl.harness.clients import make_client
@@ -62,15 +63,16 @@ async def test_every_step_of_an_upload_and_download_is_tracked(
 
     monkeypatch.chdir(tmp_path)
     Path("data").mkdir()
-    Path("data/a").write_bytes(bytes(30_000))
-    Path("b").write_bytes(bytes(20_000))
+    size = GROUP_BYTES + 1  # smaller files are uploaded in groups, without a step of their own
+    Path("data/a").write_bytes(bytes(size))
+    Path("b").write_bytes(bytes(size))
     progress._steps.set(Recorder())
     async with make_client(cluster) as client:
         digests = await client.upload_files("data", "b")
         await client.blobs.download(digests["b"], "copy")
-    assert finished["uploading 2/2 files"] >= 50_000
-    assert finished["packing data/"] == finished["hashing data/"] == finished["uploading data/"] > 30_000
-    assert finished["hashing b"] == finished["uploading b"] == finished["downloading copy"] == 20_000
+    assert finished["uploading 2/2 files"] >= 2 * size
+    assert finished["packing data/"] == finished["hashing data/"] == finished["uploading data/"] > size
+    assert finished["hashing b"] == finished["uploading b"] == finished["downloading copy"] == size
 
 
 async def test_cancelled_upload_stops_packing(
