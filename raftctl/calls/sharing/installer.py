@@ -176,7 +176,7 @@ class Installer:
         elif (current.kind is Kind.DIRECTORY) != (change.kind is Kind.DIRECTORY):
             (path.rmdir if current.kind is Kind.DIRECTORY else path.unlink)()
         if change.kind is Kind.DIRECTORY:
-            path.mkdir(exist_ok=True)
+            path.mkdir((change.mode or 0o777) & 0o777 | 0o700, exist_ok=True)
         elif change.kind is Kind.LINK:
             (temp_path := make_temp_path(path)).symlink_to(os.fsdecode(change.target))
             temp_path.replace(path)

@@ -90,6 +90,8 @@ class Journal:
             if new.kind is Kind.FILE:
                 files[member] = path
             mode = new.mode if old.kind is Kind.FILE and new.mode != old.mode else None
+            if new.kind is Kind.DIRECTORY:
+                mode = path.lstat().st_mode & 0o777
             target = self._make_relative(name, new.target)
             changes[os.fsencode(name)] = Change(
                 new.kind, old.identity, is_append, os.fsencode(member), mode, target

@@ -19,7 +19,7 @@ class Change(Struct, frozen=True, array_like=True):
     Attributes:
         base: the `Entry.identity` that it started from.
         member: the archive entry with a file's contents, or with the appended bytes.
-        mode: a file's permissions, if the attempt changed those of an existing one.
+        mode: the permissions of a new directory, or of an existing file if the attempt changed them.
         target: a symlink's.
     """
 

@@ -70,6 +70,7 @@ class Watcher:
         self._stamps: dict[str, object] = {}
         self._children: dict[str, set[str]] = {}
         self._inodes: dict[str, int] = {}  # of the tracked files
+        self._linked: set[int] = set()  # the inodes with several names that this poll has visited
         self._unwatched: set[str] = set()  # followed symlinks to files
         self._anchors: dict[str, object] = {}  # the inodes of the root and the followed symlinks' targets
         self._mapped: set[str] = set()
@@ -122,6 +123,9 @@ class Watcher:
         while pending:
             for child in self._visit(heappop(pending), changed):  # a directory precedes its contents
                 heappush(pending, child)
+        if self._linked and not self.must_scan:  # an event has only the name that was used
+            changed.update(name for name, inode in self._inodes.items() if inode in self._linked)
+        self._linked.clear()
         self.must_scan = self._inotify is None
         changed |= self._mapped
         if self._was_opened or self._mapped:
@@ -193,6 +197,8 @@ class Watcher:
         if not self._scope.tracks(name):
             return "untracked"
         self._inodes[name] = status.st_ino
+        if status.st_nlink > 1 and not is_followed:
+            self._linked.add(status.st_ino)
         if is_followed:
             self._unwatched.add(name)
         return object() if abs(time.time_ns() - status.st_ctime_ns) < _TICK_NS else file_state(status)

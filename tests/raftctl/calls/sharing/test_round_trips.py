@@ -208,3 +208,15 @@ def test_node_with_the_same_home_keeps_its_own_settings_and_caches(
     names = "a", ".env", ".cache/tool", ".config/tool"
     redirected = [name for name in names if worker.copy.paths.is_redirected(f"{home}/{name}")]
     assert redirected == ["a", ".env", *([pattern] if pattern else [])]
+
+
+def test_write_reaches_every_shared_hard_link(home: Path, worker: Worker) -> None:
+    (home / "twin").hardlink_to(home / "a")
+    worker.read("twin")
+    (home / "a").write_text("newer")
+    assert worker.read("twin") == "newer"
+
+
+def test_private_directory_stays_private(home: Path, worker: Worker) -> None:
+    worker.deliver(worker.run(lambda root: (root / "keys").mkdir(0o700)))
+    assert (home / "keys").stat().st_mode & 0o777 == 0o700
