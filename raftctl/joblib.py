@@ -10,6 +10,10 @@ Example::
 
 `RaftExecutor` arguments are passed through: ``parallel_config(backend="raft", cluster="test", retries=2)``. joblib must
 also be installed on the nodes, which unpickle its batches.
+
+The backend also works inside tasks. ``max_workers=1`` runs one call at a time on the cluster. joblib queues only
+``2 * n_jobs`` batches, so set ``n_jobs`` to an autoscaling pool's maximum slot count. On a local cluster, an
+``np.memmap`` or a view of one is passed by file name. One with ``mode='c'`` arrives with your changes.
 """
 
 from __future__ import annotations

@@ -139,6 +139,8 @@ class AsyncClient(TaskClient, AsyncCaller):
         There is one future per item, even with ``chunksize``. The futures reflect earlier retries. An evicted item's
         future raises `NotFound`.
 
+        Only the name selects the map; functions and inputs are not compared.
+
         Raises:
             NotFound: you have no such map, or it was evicted.
 

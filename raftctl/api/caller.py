@@ -61,6 +61,16 @@ class Caller:
 
         All errors, including pickling errors, are raised by the future.
 
+        The call does not block on the network, and calls made in a loop are submitted in batches. A large argument that
+        several calls share stays in the cluster for 20 seconds after the last one, and busy slots cache up to 256 MiB
+        of such arguments. If no call starts within a few seconds, the client logs why, except for waits that ``delay``
+        or ``after`` requested.
+
+        Inside a task, a failed or stopped function's named calls continue, and so do calls to another cluster and those
+        that you retry. A function that raises waits until its named calls are acknowledged, but those with an
+        unfinished future argument are cancelled. For deep recursion, a nested `Client` starts fewer processes than an
+        executor.
+
         Example:
             >>> power = client.call(pow, 2, 10)
             >>> power.result()
@@ -89,6 +99,10 @@ class Caller:
 
         With the ``name`` option, the calls form one job, and any process can reattach to it with `futures`. Pickling
         errors are then raised immediately, and a `Client` blocks until the job is accepted or raises if it is rejected.
+
+        A named map reads and uploads its whole input; with an `AsyncClient`, that happens after it returns. A chunk
+        with a failed item counts as a failed task, and a retry reruns all of it. That item's asyncio tasks are
+        cancelled before the next item, but its threads and children run until the chunk finishes.
 
         Args:
             fn: the function to call.
@@ -162,6 +176,11 @@ class BlockingCaller(Caller):
         A job gets this program's variables as of now, and a schedule keeps them for all its runs. A job does not count
         towards ``max_in_flight``. Inside a task, it has no parent and inherits no priority, and it can register a
         schedule only if its owner has an invitation.
+
+        A process reads its modules' files at its first `enqueue`, and tracebacks show that source. On a remote cluster,
+        the job carries all uploaded modules, imported or not. Jobs never share an interpreter with ordinary calls. If a
+        failed job's exit exceeds its ``run_timeout``, only `logs` shows the exception. The fresh import counts against
+        the next attempt's timeout.
 
         Raises:
             TypeError: `fn` does not take these arguments. Options belong in `with_options`.

@@ -80,6 +80,14 @@ class RaftExecutor(concurrent.futures.Executor):
     When Ctrl-C ends a ``map``, the ``with`` block or the program, its calls are cancelled even if they are running,
     unless they have a ``name`` or its handler submitted them. If the process is killed, its calls continue
     unless `cancel_on_disconnect` is set.
+
+    If calls fail and the program reads none of their errors, the executor warns once: at exit, or when it is idle and
+    their futures have been garbage collected. ``result``, ``exception``, an iterator that raises, and a pool's
+    ``successful`` and ``error_callback`` count as reading, which covers all calls submitted by then. Cancelled calls
+    are not failures.
+
+    A call's Python warnings arrive with its result, and are shown once per message and location. Those beyond 100
+    appear only in ``raftctl logs``. The output and exceptions of its process's exit handlers are discarded.
     """
 
     _shares_processes = False
@@ -231,6 +239,9 @@ class RaftExecutor(concurrent.futures.Executor):
     def submit(self, fn: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule ``fn(*args, **kwargs)`` on the cluster and return its future immediately.
 
+        ``concurrent.futures.as_completed`` is typed as yielding the base class of `Future`, so annotate a dictionary's
+        keys with ``concurrent.futures.Future``. A function cannot return a generator.
+
         Raises:
             ClusterLost: the executor is broken. This is a ``concurrent.futures.BrokenExecutor``.
             BrokenProcessPool: the initializer or the main file's import failed, or a module's variable differs.
@@ -292,6 +303,11 @@ class RaftExecutor(concurrent.futures.Executor):
         calls. A call that has its own task then captures globals when its item is read, and no result is yielded while
         the input blocks.
 
+        If the first calls fail in the initializer or for a missing module, the later ones get that error without
+        running. A chunk that crashes, or exceeds a memory or result limit, reruns in chunks of 128 calls, and then call
+        by call. If iteration ends early, the unfinished calls are cancelled, unless they are known to have started. If
+        the input of a buffered map raises, the earlier results are yielded first.
+
         Args:
             fn: the function to call.
             *iterables: one iterable per positional argument.
@@ -344,6 +360,12 @@ class RaftExecutor(concurrent.futures.Executor):
         graph's other calls. Writes that take a lock, as ``da.store`` does by default, run one at a time.
         A graph that writes netCDF, or to a directory that a probed node cannot see, runs locally with a warning.
 
+        A task runs alone until its key prefix has been timed, or if this process sends it over 256 KiB. Slots that are
+        added later are used too. A failed or cancelled task can keep its inputs in the cluster until it is evicted or
+        purged. The results of ``compute`` and ``persist`` are always values, never references. A graph that runs
+        locally uses Dask's threaded scheduler. If this process is killed, you can delete the ``.raftctl-*`` directories
+        that it leaves in write targets.
+
         Raises:
             InvalidArguments: the graph has a disk shuffle or stores into an in-memory array, or Dask is older than
                 2025. None of the graph's tasks has run.
@@ -367,6 +389,9 @@ class RaftExecutor(concurrent.futures.Executor):
         It waits for the processes' non-daemon threads without a limit, and warns if it has to kill a process or its
         children. It needs no leader. It does not wait for nested calls, or for a node that does not respond within a
         second or two; that node's processes exit after this program does, or after a minute idle.
+
+        After the exit handlers, a process closes the stdin pipes of its ``Popen`` children. They may run until four
+        fifths of ``stop_grace_ms`` have passed.
 
         Args:
             wait: block until all calls finish and the executor's processes exit.

@@ -418,6 +418,10 @@ class TaskClient(FileTransfers):
     async def stack(self, task: Selector) -> str:
         """Return the Python stacks of a running call, which keeps running. A native system call may see EINTR.
 
+        A call that handles or blocks SIGWINCH and SIGURG may have no dump, and so may a stopped call whose SIGTERM
+        handler is native code. The error of a cancelled or timed-out call gives the innermost line outside installed
+        libraries.
+
         Raises:
             Rejected: the task is not running.
             InvalidRequest: the task runs a program, or its interpreter does not respond.
@@ -608,6 +612,8 @@ class TaskClient(FileTransfers):
         self, *, from_index: int = 0, to_index: int = 0, job: Selector = "", task: Selector = ""
     ) -> AsyncGenerator[EventBatch, None]:
         """Yield batches of events in log order, failing over to another node if necessary.
+
+        A node with many watchers batches their events, which delays them by up to 250 ms.
 
         Args:
             from_index: the first log index. 0 starts at the next event.

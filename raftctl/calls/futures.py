@@ -139,6 +139,10 @@ class Future(concurrent.futures.Future[T]):
     def result(self, timeout: Duration | None = None) -> T:
         """Wait for the call and return its result.
 
+        If stdout fails, an automatic chunk of a map fails as a whole. A failing stderr fails no call, and neither does
+        output that has expired or is unreachable for five seconds. A node keeps unread output for ten minutes, if it
+        fits.
+
         Args:
             timeout: seconds to wait. None waits forever.
 

@@ -38,6 +38,8 @@ class LocalCluster:
     In a notebook, call ``close()`` instead. An unclosed cluster is deleted at interpreter exit, even after an exception
     or Ctrl-C. If the process is killed, clean up with ``raftctl cluster down NAME``.
 
+    ``raftctl cluster list`` shows it, but it never counts as your only cluster, so other programs must name it.
+
     Attributes:
         name: the cluster name, for ``Client(cluster.name)`` and ``raftctl -c NAME``.
     """

@@ -25,6 +25,10 @@ async def restore(options: GlobalOptions) -> None:
     Run it once, at the start. It succeeds if there is no checkpoint yet, so every failure must end the task. The task
     needs a private directory: --cwd private, --in, --out or --project. Outside a task, this only warns.
 
+    An input that an earlier attempt deleted is there again, unless it is in a saved directory. A resumed attempt holds
+    back its stdout until it restores, and the restore fails if that exceeds 32 MiB. A resumed task waits for a node
+    with space for its checkpoint.
+
     Examples:
       raftctl checkpoint restore || exit
     """
@@ -42,6 +46,9 @@ async def save(
 
     Returns once a majority of the members has them, and waits during an outage. The files must not change meanwhile.
     The task's other output files and its stdout are saved too. Outside a task, this only warns.
+
+    An output that is growing is saved up to its current size, after the named files, so it is never older than they
+    are. One that is being rewritten is read again. A task that has a checkpoint must restore it first.
 
     Examples:
       raftctl checkpoint save model.pt optimizer.pt || exit
@@ -70,6 +77,8 @@ async def download(
     """Download a running, failed or cancelled task's checkpoint.
 
     It includes the output files. An object that Python saved becomes DIR/checkpoint.pickle.
+
+    Whoever may download the task's outputs may download its checkpoint.
 
     Examples:
       raftctl checkpoint download last --into snapshot

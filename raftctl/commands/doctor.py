@@ -90,6 +90,10 @@ async def doctor(options: GlobalOptions, client: TaskClient) -> None:
 
     Exits with code 1 if it finds an error.
 
+    The report says whether a lost quorum is permanent, and lists the first ten lost blobs for an operator. It suggests
+    replacing an unreachable node only after five minutes, because it may be rebooting. If all nodes show clock skew,
+    correct this machine's clock. In a container, the load average is the host's.
+
     Examples:
       raftctl doctor
       raftctl doctor -c test

@@ -131,6 +131,10 @@ def run(
     Each setting (see --help-all) is also an environment variable and a --config key: --log-level is RAFTD_LOG_LEVEL
     and log_level; --label and --peer are labels and peers. Options override variables, which override the file.
 
+    A worker needs to reach only one member to join, and gets a suffix if its default name is taken. With --data-dir, it
+    can take over the name of a worker that is gone. Without --data-dir, it deletes the temporary directories of killed
+    workers. A worker that has joined before waits at least a minute for a leader, whatever its --idle-timeout.
+
     You can omit "run": raftd --join-file FILE
     """
     if help_all:

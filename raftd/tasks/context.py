@@ -213,7 +213,10 @@ class TaskContext:
         return self._workdir
 
     def progress(self, fraction: float, message: str = "") -> None:
-        """Report the fraction completed, from 0 to 1, or a negative number if unknown."""
+        """Report the fraction completed, from 0 to 1, or a negative number if unknown.
+
+        ``raftctl status``, ``task info`` and ``Client.task`` show it. In a forked child, this does nothing.
+        """
         self._link.progress(max(-1.0, min(1.0, fraction)), message)
 
     @property

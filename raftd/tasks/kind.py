@@ -25,6 +25,10 @@ _NAME = re.compile(r"[a-z][a-z0-9-]{0,62}")
 class TaskKind:
     """A task type and its execution options.
 
+    A name consists of lowercase letters, digits and dashes, and cannot be that of a built-in kind. An exception fails
+    the attempt with the reason ``Type: message``, and its traceback goes to stderr. Input files are not copied into a
+    function's directory; it finds them in ``ctx.files``. The files that a ``program`` writes are its outputs.
+
     Attributes:
         name: as in ``raftctl submit NAME``.
         run: the task function, which runs in a slot and returns bytes, str (stored as UTF-8) or None. Ignored if

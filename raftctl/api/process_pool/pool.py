@@ -96,6 +96,9 @@ class Pool(cpython.BasePool):
     `map` and `starmap` also group the items of a long input if the first ones prove tiny. As in the standard pool's
     chunks, a group's items share the objects that they have in common, and an error skips the rest of its group. A
     group is no larger than such a chunk, so ``chunksize=1`` prevents this.
+
+    This is a subclass of ``multiprocessing.pool.Pool``. Options such as ``run_timeout`` and ``retries`` apply to each
+    item.
     """
 
     def __init__(
@@ -268,6 +271,8 @@ class Pool(cpython.BasePool):
 
         It stays at most 100,000 items, or 32 MiB of arguments and expected results, ahead of the results that you take,
         but at least two items per slot. After `close`, it continues even if you take none.
+
+        Unlike `map`, it uploads a large argument again for each item that has it.
         """
         return self._start_imap(cpython.IMapIterator, func, iterable, chunksize)
 

@@ -80,6 +80,11 @@ class FileTransfers(ABC):
         The cluster retains the files at least until this client submits a task that uses them, or is closed. Single
         files keep their modes and mtimes only in this client's submissions, and under these names.
 
+        A project omits what ``.gitignore`` files, ``.git/info/exclude`` and your global excludes ignore, except for
+        patterns that match its own directory. Without git, no file counts as tracked. Modules count as imported only if
+        that happened before the upload. A script keeps its relative path. Its lock file, ``.python-version`` and local
+        ``[tool.uv.sources]`` are sent even if git ignores them, but other hidden files are not.
+
         Args:
             paths: files, directories (uploaded recursively) and glob patterns such as ``*.csv``.
             project: the root of a Python project. The task runs in a copy, with the dependencies from ``uv.lock`` or

@@ -127,6 +127,12 @@ async def up(
 
     The nodes divide this machine's cores, memory and GPUs. With -n 1, one node has all of them.
 
+    Each node gets at least one slot. With --slots 0, members get none, and local workers one. If a node fails to start,
+    the others still do.
+
+    --install never uses another Python minor version. If a host can neither find nor download yours, install it there,
+    or run raftctl with a version that the hosts have. --install ignores local version suffixes such as +site.
+
     Examples:
       raftctl cluster up -n 5
       raftctl cluster up test --slots 4 --allow none
@@ -315,6 +321,10 @@ async def restart(
     Tasks and results are kept. Options that you do not name stay as they are. Running tasks get their --grace, and are
     requeued. With --rolling, they finish first; after a minute, it lists them and, without a terminal, fails.
 
+    If --install fails on any host, no node is changed. It also tries again to install Mitsuba where that failed. Each
+    node keeps its previous installation, so a rollback downloads nothing. A version that cannot read the cluster's
+    format is refused.
+
     Examples:
       raftctl cluster restart --rolling
       raftctl cluster restart --rolling --install
@@ -360,6 +370,9 @@ async def use(
     cluster_name: Annotated[str, typer.Argument(metavar="NAME", help="A cluster name, or a join file.")],
 ) -> None:
     """Choose the default cluster.
+
+    The choice is saved in ~/.config/raftctl/config.toml, and the SDK follows it too. Running commands and clients keep
+    their cluster.
 
     Examples:
       raftctl cluster use test

@@ -62,6 +62,8 @@ async def prepare(
     Each file belongs to one machine and contains secrets. Copy it there, and start the node:
     raftd run --join-file m1.join
 
+    With --from, the cluster starts once every member has read the whole backup.
+
     Examples:
       raftctl cluster prepare farm m1:7411 m2:7411 m3:7411
       raftctl cluster prepare farm m1:7411 m2:7411 m3:7411 --allow python
@@ -142,6 +144,8 @@ async def invite(
     Many workers can use the same file. A viewer sees all tasks with their output and results. A
     submitter runs tasks, and changes and reads only its own. An operator may do everything.
     Tasks are not sandboxed, so a submitter needs members without slots, or --trusted.
+
+    A --member-address without a port uses the advertised one.
 
     Examples:
       raftctl cluster invite farm --role worker --expires 1d
@@ -258,6 +262,9 @@ async def revoke(
     """Revoke an invitation. Its file cannot be used any more.
 
     Its workers get no new tasks, and end after their running ones.
+
+    Workers can rejoin with a new join file. A user's tasks keep running, but cannot call the cluster until that name is
+    invited again.
 
     Examples:
       raftctl cluster revoke anna

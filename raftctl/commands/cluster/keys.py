@@ -103,6 +103,8 @@ async def update_join_file(
 
     Each file keeps its invitation, so its workers stay. Running programs and workers read it again by themselves.
 
+    After a key rotation, a file trusts the old key until you update it. Its earlier --member-address values are kept.
+
     Examples:
       raftctl cluster update-join-file anna.join farm.join
       raftctl cluster update-join-file gpu.join --member-address m4=10.1.0.4

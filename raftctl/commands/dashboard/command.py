@@ -67,6 +67,10 @@ async def dashboard(
 
     It listens on localhost only, and requires the secret token in the printed URL.
 
+    Running tasks are listed first, with their last output line. Failure reasons older than an hour appear only in a
+    filtered list. Enter opens a row, and Escape closes it. In a job's metrics, click a row or a point to open its task.
+    On an ssh cluster, the only fault buttons are those that start and thaw nodes.
+
     Examples:
       raftctl dashboard --open
       raftctl dashboard --port 9000

@@ -122,6 +122,8 @@ async def declare_dead(
     Long-running tasks wait up to 10 minutes for their node. Use this only if the machine is off or `raftd`
     has exited. Otherwise, two copies of each task run concurrently.
 
+    The command is rejected while the node's own lease is still valid.
+
     Examples:
       raftctl node declare-dead n3
       raftctl node declare-dead n3 n4

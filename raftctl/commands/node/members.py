@@ -107,6 +107,8 @@ async def replace(
 
     If the cluster runs on other machines, the command prints how to start the new node there, and waits for it.
 
+    A sole member is replaced in two steps: the new node gets a vote and the blobs, and then the old one is removed.
+
     Examples:
       raftctl node replace n2
       raftctl node replace n2 n7
@@ -151,6 +153,10 @@ async def remove(
 
     The node may be down. If it is the leader, another node takes over first.
     With --force, list the schedules that tasks on this node have submitted.
+
+    A member first hands over its blobs, for as long as that makes progress. If any remain under-replicated, its files
+    are kept. Its task logs are copied too; drain it first to include the latest ones. --force skips all of this. A
+    banned worker's tasks restart when their leases expire.
 
     Examples:
       raftctl node remove n2

@@ -72,6 +72,9 @@ async def pool(
     The pool runs until Ctrl-C, and keeps no state. It counts only tasks that its workers could run. They end by
     themselves when they are idle. --submit, --list and --cancel replace the commands of the engine.
 
+    The pool treats all your Slurm jobs named raft-NAME as its own. Batch system commands get your full environment, but
+    workers get neither that nor the pool's join file.
+
     Examples:
       raftctl pool slurm cpu --max 100 --slots 64 -- --time=8:00:00
       raftctl pool kubernetes gpu --max 8 --gpus 1 --image example.org/raft

@@ -110,6 +110,9 @@ async def render(
 
     For an animation, run one task per frame, then encode the video. Name the scene's meshes and textures with --in.
 
+    -D overrides a scene's <default>. Malformed XML, missing files and unknown plugins are reported before anything is
+    submitted. Frame options given with --assemble must match the tiles.
+
     Animation:
       raftctl run --name turn --each angle=000..359 --max-failures 1 \
         --in scene.xml --in assets --out '*.exr' --into frames \

@@ -48,6 +48,16 @@ async def status(
 
     Without a leader, show the last state known to the largest partition, marked as stale.
 
+    The watch shows owners if other users have work, and when a lost node's tasks will restart. It scrolls through up to
+    100 jobs, and fills spare rows with work that finished in the last 10 minutes. A job's remaining time comes from its
+    throughput, and is omitted once it is overdue. In a narrow window, output replaces usage, and titles are
+    abbreviated.
+
+    A task stays selected after it finishes, and its output pane follows it into the next attempt. Press s again to
+    refresh a stack. The failure count omits retried and evicted tasks, and f lists all retained failures. The summary
+    of pending tasks outside jobs includes the calls of unnamed maps. A command that a key starts completes even if you
+    interrupt the watch.
+
     Examples:
       raftctl status
       raftctl status --watch

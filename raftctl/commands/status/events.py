@@ -47,6 +47,8 @@ async def events(
     Elections, votes and partitions come from each node's memory and are merged by time; --from-index, --job and --task
     omit them. With -o json, each line is one event; only log events have an index.
 
+    Only recent changes are kept. An event names who caused it: an invitation, a task, or an unverified user name.
+
     Examples:
       raftctl events --follow
       raftctl events --job last --tail 3

@@ -100,6 +100,8 @@ async def submit(
     Prints the task or job id. Put -- before arguments that begin with a dash. For a program, use `raftctl run
     -d`.
 
+    In a --file, 2.0 counts as an integer, and values keep their JSON spelling, such as 1e-3.
+
     Examples:
       raftctl submit render-tile 42
       raftctl submit sleep {} --array 1-10 --wait

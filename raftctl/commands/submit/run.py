@@ -121,6 +121,8 @@ async def run(
     Standard input is read until EOF, then sent to the program. With -d, a pipe needs --stdin -. In a `while read`
     loop, add </dev/null.
 
+    A terminal counts as empty input. A stream that --stdout or --stderr redirects is not printed.
+
     Examples:
       raftctl run python train.py --epochs 3
       raftctl run -d --name build --cpus 4 'make -j 4 && make test'

@@ -57,6 +57,12 @@ async def wait(options: GlobalOptions, client: TaskClient, ids: Ids) -> None:
 
     Exits with code 5 if a task fails or is cancelled, and with 124 after --timeout. 3 means t3, but j3 in `job wait`.
 
+    A name selects your newest submission. A job or a schedule is one submission, but tasks from a loop or from
+    `submit --file` are separate ones. A task can wait for a newer submission with its own name.
+
+    Each shell and script has its own `last`, or else its parent's. Python calls become `last` once their client closes.
+    If you retry a task meanwhile, this command either reports its failure or keeps waiting.
+
     Examples:
       raftctl wait last --timeout 10m
     """
@@ -96,6 +102,9 @@ async def result(
     With -o FILE, write the result of one task to a file. --into skips files that are already up to date.
     If a task is unfinished, exit with code 1; -o csv and --into first deliver what is finished.
     A colour terminal shows render tiles as an image, and -o FILE.png or FILE.exr assembles a job's tiles.
+
+    --sort works in every format. Metrics are available even if the rest of stdout was not kept, and -o json has all
+    their keys.
 
     Examples:
       raftctl result last
@@ -202,6 +211,14 @@ async def retry(
 
     Python calls keep their submitted code. Retrying a schedule triggers a run immediately.
 
+    Give --in the path as you did on submission, or one task's own file, such as data/7.csv for 'data/{}.csv';
+    `task info` lists the names. In a task graph, tasks without that upload are requeued unchanged, and a file that you
+    have deleted stays uploaded. A fix for a schedule's run does not change the schedule.
+
+    Afterwards, `last` selects the ids that -q prints: whole jobs, or only the tasks that you named. Paused tasks stay
+    paused. --fresh keeps the checkpoints of a job's unfinished tasks. A schedule's extra run needs the previous one to
+    have finished, and does not shift later ones.
+
     Examples:
       raftctl retry j1 && raftctl wait last
       raftctl retry j2 --in total.py
@@ -275,6 +292,9 @@ async def logs(
     ID defaults to your last submission. A schedule selects its latest run. With -f, a job or several tasks are
     followed concurrently, and each line starts with its task id.
 
+    Running tasks of a job are polled once per second. After a retry, -f ignores the earlier attempts. A truncated log
+    marks its gap.
+
     Examples:
       raftctl logs -f last
       raftctl logs j3 --failed --tail 10
@@ -337,6 +357,8 @@ async def pause(options: GlobalOptions, client: TaskClient, ids: Ids) -> None:
     """Hold pending tasks until `raftctl resume`.
 
     This takes effect within a moment. Running tasks continue. A paused schedule skips its runs.
+
+    Paused tasks still count towards max_queue. Later submissions are not affected.
 
     Examples:
       raftctl pause last

@@ -102,6 +102,13 @@ def _parse_states(values: list[str] | None) -> list[TaskState]:
 async def info(options: GlobalOptions, client: TaskClient, ids: Ids, stale: Stale = False) -> None:
     """Show tasks with their attempts and results.
 
+    The times describe the last attempt. Queued time includes delays and dependencies. Staging includes deleting the
+    inputs afterwards, and a function's running time includes loading the call and its files. A lost attempt has no
+    staging or storing time.
+
+    Current usage appears after a few seconds: 120M/1G is 120M of a requested 1G. The peak can include mapped files. A
+    task that was killed after its grace period reports no usage.
+
     Examples:
       raftctl task info last
     """
@@ -195,6 +202,9 @@ async def stack(options: GlobalOptions, client: TaskClient, ids: OptionalIds = N
     """Print the Python stacks of running calls.
 
     The calls keep running. ID defaults to all your running calls.
+
+    The dump includes the call's other threads. A map's item is named only if the map is chunked, which Client.map is
+    not by default.
 
     Examples:
       raftctl task stack t17
