@@ -110,6 +110,9 @@ class AsyncClient(TaskClient, AsyncCaller):
 
         A client has one such future per unfinished task. After a `retry`, call this method again.
 
+        The task can also be that of a `call`, an ``executor.submit``, or an unnamed `map` without ``chunksize``. The
+        future is never the one that `call` returned.
+
         Args:
             task: the task, as a `Selector`. A schedule's name selects its latest run.
             owner: the owner that the task must have; by default, you. Unpickling a result can run its owner's code.

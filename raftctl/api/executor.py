@@ -362,9 +362,10 @@ class RaftExecutor(concurrent.futures.Executor):
 
         A task runs alone until its key prefix has been timed, or if this process sends it over 256 KiB. Slots that are
         added later are used too. A failed or cancelled task can keep its inputs in the cluster until it is evicted or
-        purged. The results of ``compute`` and ``persist`` are always values, never references. A graph that runs
-        locally uses Dask's threaded scheduler. If this process is killed, you can delete the ``.raftctl-*`` directories
-        that it leaves in write targets.
+        purged. The results of ``compute`` and ``persist`` are always values, never references. A write target that does
+        not exist here is not checked, nor is a Zarr array inside an object of your own. A graph that runs locally uses
+        Dask's threaded scheduler. If this process is killed, you can delete the ``.raftctl-*`` directories that it
+        leaves in write targets.
 
         Raises:
             InvalidArguments: the graph has a disk shuffle or stores into an in-memory array, or Dask is older than

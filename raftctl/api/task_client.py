@@ -316,6 +316,9 @@ class TaskClient(FileTransfers):
 
         Pending tasks are cancelled immediately. Running tasks receive SIGTERM, then SIGKILL if they do not exit.
 
+        A running task has not stopped yet when this returns; `wait` for it. An unknown name raises before anything
+        changes.
+
         Args:
             *ids: tasks (``t17``), jobs (``j3``), futures from `call`, or names, which select all your unfinished
                 work with that name.

@@ -49,7 +49,8 @@ async def backup(
     Restore it with `raftctl cluster up NAME --from FILE`.
 
     Each member is tried once, followers first, and a failure leaves an existing FILE intact. Even --without-results
-    keeps the last 4 KiB of each successful program's stdout. A retry that is in progress continues after a restore.
+    keeps the last 4 KiB of each successful program's stdout; after a restore, `raftctl result` reports what is missing.
+    A retry that is in progress continues after a restore.
 
     Examples:
       raftctl backup monday.backup

@@ -383,6 +383,8 @@ class Pool(cpython.BasePool):
 
         If a call was running, this does not wait for the processes to exit, as after Ctrl-C.
         Leaving the ``with`` block does this too, and so does the program's exit. Raises like `join`.
+
+        Afterwards, an ``imap`` iterator raises ``concurrent.futures.CancelledError`` once, and then ends.
         """
         self.__exit__(None, None, None)
 

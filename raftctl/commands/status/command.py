@@ -56,7 +56,7 @@ async def status(
     A task stays selected after it finishes, and its output pane follows it into the next attempt. Press s again to
     refresh a stack. The failure count omits retried and evicted tasks, and f lists all retained failures. The summary
     of pending tasks outside jobs includes the calls of unnamed maps. A command that a key starts completes even if you
-    interrupt the watch.
+    interrupt the watch, and q waits for it and prints its result. A piped watch keeps running while there is no leader.
 
     Examples:
       raftctl status

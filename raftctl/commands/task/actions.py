@@ -293,7 +293,8 @@ async def logs(
     followed concurrently, and each line starts with its task id.
 
     Running tasks of a job are polled once per second. After a retry, -f ignores the earlier attempts. A truncated log
-    marks its gap.
+    marks its gap. A Python call's log records are shown as text, and each counts about 200 bytes plus its message
+    towards the limit.
 
     Examples:
       raftctl logs -f last
@@ -358,7 +359,8 @@ async def pause(options: GlobalOptions, client: TaskClient, ids: Ids) -> None:
 
     This takes effect within a moment. Running tasks continue. A paused schedule skips its runs.
 
-    Paused tasks still count towards max_queue. Later submissions are not affected.
+    Paused tasks still count towards max_queue. Later submissions are not affected. If finished tasks are wrong too,
+    cancel the job instead, wait for it, and submit it again.
 
     Examples:
       raftctl pause last

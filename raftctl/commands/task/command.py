@@ -103,8 +103,8 @@ async def info(options: GlobalOptions, client: TaskClient, ids: Ids, stale: Stal
     """Show tasks with their attempts and results.
 
     The times describe the last attempt. Queued time includes delays and dependencies. Staging includes deleting the
-    inputs afterwards, and a function's running time includes loading the call and its files. A lost attempt has no
-    staging or storing time.
+    inputs afterwards, and a function's running time includes loading the call and its files. The queued time is omitted
+    after a retry, and a lost attempt has no staging or storing time.
 
     Current usage appears after a few seconds: 120M/1G is 120M of a requested 1G. The peak can include mapped files. A
     task that was killed after its grace period reports no usage.

@@ -56,7 +56,8 @@ async def info(options: GlobalOptions, client: TaskClient, ids: Ids) -> None:
 
     Elapsed time, CPU time and peak memory include earlier attempts and evicted tasks. The other figures use the last
     attempts of up to 2,000 tasks, and shares and usage only those that have finished. If that sample omits a task that
-    has started, the slowest task and reruns are not shown. Cores per task exclude staging and storing.
+    has started, the slowest task, reruns, the memory request and the time before the first start are not shown. Cores
+    per task exclude staging and storing.
 
     Examples:
       raftctl job info last
