@@ -53,6 +53,7 @@ class Releaser:
         self._blobs = blobs
         self._list_calls = list_calls
         self._task_ids: list[str] = []
+        self._delivered_ids: list[str] = []  # named calls, of which only the files are released
         self._cancelled: list[Call] = []  # they may get their ids later
         self._due_s: dict[str, float] = {}  # when to release each part, by digest
         self._layers: dict[str, SharedDirectory] = {}  # those that calls have used, by digest
@@ -72,6 +73,9 @@ class Releaser:
         if (size_bytes > limit_bytes or call.parts or has_files) and call.is_tied:
             self._task_ids.append(end.task_id)
             self._add(call, size_bytes)
+        elif has_files:
+            self._delivered_ids.append(end.task_id)
+            self._schedule(size_bytes)
         self._track_layers(call)
 
     def on_cancelled(self, call: Call) -> None:
@@ -126,7 +130,7 @@ class Releaser:
         self._size_bytes += size_bytes
 
     async def _run(self) -> None:
-        while self._task_ids or self._cancelled or self._due_s:
+        while self._task_ids or self._delivered_ids or self._cancelled or self._due_s:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._wakeup.wait(), 0 if self._is_flushing else BATCH_INTERVAL_S)
             self._wakeup.clear()
@@ -134,6 +138,9 @@ class Releaser:
             for start in range(0, max(len(task_ids), len(digests)), MAX_RELEASED):
                 part = slice(start, start + MAX_RELEASED)
                 await self._send(pb.ReleaseRequest(task_ids=task_ids[part], digests=digests[part]))
+            delivered_ids, self._delivered_ids = self._delivered_ids, []
+            for start in range(0, len(delivered_ids), MAX_RELEASED):
+                await self._send(pb.ReleaseRequest(delivered_ids=delivered_ids[start : start + MAX_RELEASED]))
 
     def _take_batch(self) -> tuple[list[str], list[str]]:
         task_ids = [*self._task_ids, *filter(None, (call.future.task_id for call in self._cancelled))]
@@ -155,4 +162,4 @@ class Releaser:
         try:
             await retry(send, lambda error: isinstance(error, errors.Unavailable))
         except errors.RaftdError as error:
-            log.debug("cannot release %d calls: %s", len(request.task_ids), error)
+            log.debug("cannot release %d calls: %s", len(request.task_ids or request.delivered_ids), error)

@@ -88,6 +88,10 @@ def test_calls_see_current_files_and_their_changes_come_home(run: Runner) -> Non
             assert executor.submit(read, first).result() == "new"
             list(executor.map(append, ["lines"] * 200, [f"{number}\\n" for number in range(200)]))
             assert sorted(map(int, read("lines").split())) == list(range(200))
+        with RaftExecutor(name="named", cancel_on_disconnect=False) as executor:
+            named = executor.submit(lambda: write("named") or "kept")
+        with Client() as client:
+            assert (read("named"), client.future(named.task_id).result()) == ("new", "kept")
         assert shell("raftctl task list --mine --uncollected -q || echo failed") == ""
     """)
 

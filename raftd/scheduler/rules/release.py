@@ -6,22 +6,21 @@ so it is deleted only if nothing else references it and nobody relies on its ret
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from raftd.scheduler.rules.blob_records import find_blob
 from raftd.scheduler.state.commands import Release
 from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.model import BlobRecord, Task, TaskState
-from raftd.scheduler.state.replicated import ApplyContext
+from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, BlobsReleased, Rejection, Reply
-from raftd.scheduler.state.uncollected import list_delivered_files
 from raftd.spec.limits import MAX_RELEASED
 from raftd.spec.records import BlobRef
 
 
 def guard_release(command: Release) -> Rejection | None:
     """Bound the number of records that one entry looks up."""
-    if max(len(command.task_ids), len(command.digests)) > MAX_RELEASED:
+    if max(len(command.task_ids) + len(command.delivered_ids), len(command.digests)) > MAX_RELEASED:
         message = f"cannot release more than {MAX_RELEASED} tasks or blobs"
         return Rejection("invalid_request", message, "split it into several requests")
     return None
@@ -33,8 +32,9 @@ def release(ctx: ApplyContext, command: Release) -> Reply:
         return rejection
     state, digests, count = ctx.state, list(command.digests), 0
     payloads = []
-    for task in filter(_is_releasable, filter(None, map(state.tasks.get, command.task_ids))):
-        digests += [ref.digest for _, ref in list_delivered_files(task)]
+    for task in _iter_releasable(state, (*command.task_ids, *command.delivered_ids)):
+        digests += state.drop_delivered_files(task)
+    for task in _iter_releasable(state, command.task_ids):
         state.release_task(task)
         count += 1
         if isinstance(task.result, BlobRef):
@@ -43,6 +43,11 @@ def release(ctx: ApplyContext, command: Release) -> Reply:
             payloads.append(BlobRecord(task.spec.payload_ref, ()))  # success has deleted its record
     discard_blobs(ctx, digests, payloads)
     return Affected(count, None)
+
+
+def _iter_releasable(state: State, task_ids: Iterable[int]) -> Iterator[Task]:
+    """Look up each task only when it is its turn, because an id may be repeated."""
+    return filter(_is_releasable, filter(None, map(state.tasks.get, task_ids)))
 
 
 def _is_releasable(task: Task) -> bool:

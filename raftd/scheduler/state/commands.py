@@ -443,10 +443,15 @@ class RecordBlob(Record, tag=8):
 
 
 class Release(Record, tag=45):
-    """Free the results of calls that their client has finished with, and the argument blobs ``digests``."""
+    """Free the results of calls that their client has finished with, and the argument blobs ``digests``.
+
+    It also drops the files that their client has written to its shared directory. The calls in ``delivered_ids`` lose
+    only those, because another program may read a named call's result.
+    """
 
     task_ids: tuple[int, ...] = ()
     digests: tuple[str, ...] = ()
+    delivered_ids: tuple[int, ...] = ()
 
 
 class SetCheckpoint(Record, tag=42):

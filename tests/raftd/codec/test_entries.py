@@ -245,7 +245,7 @@ COMMANDS: list[Command] = [
     SetCheckpoint(task_id=17, token=TOKEN, number=2**64 - 1, digest=REF.digest, is_object=True),
     Retry(task_id=17, request_id="id", digest=b"", created_ms=0, fresh=True),
     Retry(task_id=17, request_id="id", digest=b"", created_ms=0, files=(("a", REF.digest),), resume=True),
-    Release((17,), (REF.digest,)),
+    Release((17,), (REF.digest,), (18,)),
     Collect(((17, 2**64 - 1),)),
     Evict((17, 18)),
 ]

@@ -87,7 +87,7 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.attempt_stats import AttemptStats
 from raftd.spec.editions import Edition
 from raftd.spec.file_layout import FileStat, join_stats
-from raftd.spec.file_names import PROJECT
+from raftd.spec.file_names import LAYER_PREFIX, PROJECT
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import Resources
@@ -124,6 +124,7 @@ _U32, _U64 = (1 << 32) - 1, (1 << 64) - 1
 _INVALID_BLOB = BlobRef("no", 1)
 _PAYLOADS = (None, None, BlobRef("a1" * 32, 5_000), BlobRef("b2" * 32, 9_000))
 _CHECKPOINTS = tuple(BlobRef(f"c{number}" * 32, 100) for number in range(3))
+_LAYER = f"{LAYER_PREFIX}1", _CHECKPOINTS[0].digest
 
 _RESOURCES = (
     Resources(3072),
@@ -232,6 +233,7 @@ class HistoryGenerator:
         self._configuration = Configuration(tuple(member.store_id for member in BOOTSTRAP.members))
         self._rng = Random(seed)
         self._collection_rng = Random(f"{seed}/collection")  # keeps the other choices stable
+        self._delivery_rng = Random(f"{seed}/delivery")  # likewise
         self._now_ms = START_MS
         self._upgrades_early = seed % 5 < 2  # a random ``UseFormat`` is too rare to exercise the newest rules
         # In some histories, a few entries carry the minimum or maximum timestamp.
@@ -255,7 +257,7 @@ class HistoryGenerator:
             digests = tuple([digest for _, digest in self._uploads(state)])
             commands = (*commands, Release((self._task_id(state), self._task_id(state)), digests))
         if state.format >= 12:
-            commands += self._collect(state)
+            commands += self._collect(state) + self._deliver(state)
         if self._upgrades_early and state.format < FORMAT:
             commands += (UseFormat(FORMAT),)
         is_extreme = self._extreme_clock and rng.random() < 0.05
@@ -546,6 +548,24 @@ class HistoryGenerator:
             SetSettings((("max_uncollected_tasks", rng.choice((1, 4))),)),
         )
         return tuple(command for command in commands if rng.random() < 0.1)
+
+    def _deliver(self, state: State) -> tuple[Command, ...]:
+        """Sometimes submit a call with a shared directory, finish one with changes to it, or release one."""
+        rng = self._delivery_rng
+        if rng.random() < 0.05:
+            spec = TaskSpec("noop", priority=9, files=(_LAYER,), edition=Edition.V2)
+            return RecordBlob(_CHECKPOINTS[0], ("n1",)), submission(f"d{rng.getrandbits(64)}", spec)
+        calls = [task for task in state.tasks.values() if _LAYER in task.spec.files]
+        if not calls or rng.random() < 0.5:
+            return ()
+        task = rng.choice(calls)
+        if (attempt := task.current) is None or rng.random() < 0.2:
+            return (rng.choice((Release((task.id,)), Release(delivered_ids=(task.id, task.id)))),)
+        outcome = rng.choice((AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED))
+        files = (("./", rng.choice((*_CHECKPOINTS, BlobRef("cd" * 32, 1)))),)  # others may use the blob too
+        return (
+            Vacate(task.id, attempt.number, attempt.token, outcome, None, b"r", ("n1",), output_files=files),
+        )
 
     def _purge(self, state: State) -> Command:
         rng = self._rng

@@ -8,6 +8,7 @@ the other tests prove little unless it reaches the interesting cases.
 import os
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from raftd.scheduler.state.commands import Batch, Evict, OccupyNew, Purge, Regis
 from raftd.scheduler.state.model import TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import MembersChanged, Rejection
+from raftd.scheduler.state.uncollected import list_delivered_files
 from raftd.spec.records import FencingToken
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.histories import (
@@ -309,6 +311,26 @@ def test_histories_cover_checkpoint_transitions() -> None:
                 if (task := state.tasks.get(old.id)) is not None:
                     change = {old.checkpoint: "kept", None: "dropped"}.get(task.checkpoint, "replaced")
                     missing.discard(f"{old.state.name}, {task.state.name}, {change}".lower())
+        if not missing:
+            return
+    raise AssertionError(f"no history reached these cases: {missing}")
+
+
+@pytest.mark.ci
+def test_histories_cover_the_release_of_delivered_files() -> None:
+    # Each is the task's state, and whether its result was released too.
+    missing = set(product((TaskState.SUCCEEDED, TaskState.FAILED), (False, True)))
+    for seed in range(2_000):
+        machine = bootstrap_machine()
+        generator = HistoryGenerator(seed)
+        state = machine.state
+        for index in range(FIRST_INDEX, 100):
+            before = [task.id for task in state.tasks.values() if list_delivered_files(task)]
+            apply_entry(machine, index, generator.entry(state))
+            for task in filter(None, map(state.tasks.get, before)):
+                if not list_delivered_files(task):
+                    invariants.check(state)
+                    missing.discard((task.state, task.released))
         if not missing:
             return
     raise AssertionError(f"no history reached these cases: {missing}")

@@ -180,6 +180,9 @@ CASES = [
     Case(
         "Release task_ids", "too many", MAX_ITEMS, lambda n: pb.ReleaseRequest(task_ids=["t1"] * n), INVALID
     ),
+    Case(
+        "Release delivered_ids", "tasks", MAX_RELEASED, lambda n: pb.ReleaseRequest(delivered_ids=task_ids(n))
+    ),
     Case("Release digests", "one blob", MAX_RELEASED, lambda n: pb.ReleaseRequest(digests=["a" * 64] * n)),
     Case("ListTasks states", "one state", MAX_ITEMS, lambda n: pb.ListTasksRequest(states=STATES)),
     Case("ListTasks task_ids", "one task", MAX_ITEMS, lambda n: pb.ListTasksRequest(task_ids=["t1"] * n)),

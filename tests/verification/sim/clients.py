@@ -33,9 +33,10 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import Condition, Dependency, Schedule, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
+from raftd.scheduler.state.uncollected import list_delivered_files
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.editions import Edition
-from raftd.spec.file_names import PROJECT
+from raftd.spec.file_names import LAYER_PREFIX, PROJECT
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 from raftd.spec.reasons import Reason
 from raftd.spec.records import Backoff, BlobRef
@@ -79,6 +80,7 @@ class Client:
         self._release_rng = Random(f"{world.plan.seed}/release/{client_id}")  # likewise
         self._collection_rng = Random(f"{world.plan.seed}/collect/{client_id}")  # likewise
         self._project_rng = Random(f"{world.plan.seed}/project/{client_id}")  # likewise
+        self._delivery_rng = Random(f"{world.plan.seed}/delivery/{client_id}")  # likewise
         self._request_count = 0
         self._created_s: dict[str, float] = {}
         """Request id -> creation time, for ids that are sent with their age."""
@@ -112,6 +114,7 @@ class Client:
         if (release := self._new_release()) is not None:
             await self._propose(release, retry_rejections=False)
             self._world.trace.count("call released")
+        await self._use_shared_directory()
         roll = self._rng.randrange(10)
         if (retry := self._new_checkpoint_retry()) is not None:
             await self._submit(retry, retry_rejections=False)
@@ -130,6 +133,22 @@ class Client:
             await self._cancel()
         elif self._accepted:
             await self._resend()
+
+    async def _use_shared_directory(self) -> None:
+        """Sometimes submit a call with a stored blob as its layer, or release the files that such calls returned."""
+        host, rng = self._world.machines[self._target - 1].host, self._delivery_rng
+        if host is None or host.state.format < 12 or not host.state.blobs or rng.random() < 0.85:
+            return
+        tasks = filter(None, (host.state.tasks.get(accepted.first_task_id) for _, accepted in self._accepted))
+        if ids := tuple(task.id for task in tasks if list_delivered_files(task)):
+            await self._propose(
+                rng.choice((Release(ids), Release(delivered_ids=ids))), retry_rejections=False
+            )
+        digests = sorted(record.ref.digest for record in host.state.blobs.values())
+        if digests and rng.random() < 0.5:
+            files = ((f"{LAYER_PREFIX}1", rng.choice(digests)),)
+            spec = TaskSpec("sleep", ("20",), files=files, edition=Edition.V2)
+            await self._submit(Submit(self._new_id(), request_digest(spec), 0, spec), retry_rejections=False)
 
     async def _collect(self) -> None:
         """Sometimes collect the tasks of a submission, as a member that may lag has them."""

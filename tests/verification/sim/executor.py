@@ -14,7 +14,9 @@ from random import Random
 from typing import TYPE_CHECKING, TypeVarTuple
 
 from raftd.base.digests import digest_of
+from raftd.calls.sharing.layers import list_layers
 from raftd.executor.supervisor import ExitCause
+from raftd.files.names import TASK_DIR
 from raftd.slot.protocol.frames import (
     AttemptReport,
     BlobResponse,
@@ -149,7 +151,7 @@ class SlotProcess(FakeProcess):
                 if frame.error:
                     self._finish(self.running, "not_started" if frame.retryable else "failed")
             elif not frame.error:
-                self._output_files[name] = (frame.digest, len(file_content(name.encode())), 0o600, 10**18)
+                self._add_output(self.running, name, frame.digest)
         else:
             self.proceed()
             self._wake()
@@ -231,7 +233,7 @@ class SlotProcess(FakeProcess):
             name = self._file_name(request)
             if request.edition and name.startswith("small") and request.task_id % 3:
                 self._inline_blobs = (data := file_content(name.encode()),)
-                self._output_files[name] = (digest_of(data), len(data), 0o600, 10**18)
+                self._add_output(request, name, digest_of(data))
             else:
                 self.frames.append(StoreBlob(f"{request.token} {name}", name.encode()))
                 self.on_sent()
@@ -308,6 +310,11 @@ class SlotProcess(FakeProcess):
         self.on_sent()
         self._hit_failpoint("end")
         self._start_next()
+
+    def _add_output(self, request: RunRequest, name: str, digest: str) -> None:
+        """Record a stored file. That of a call with a shared directory is the archive of its changes."""
+        output = TASK_DIR if list_layers(request.files) else name
+        self._output_files[output] = (digest, len(file_content(name.encode())), 0o600, 10**18)
 
     def _file_name(self, request: RunRequest) -> str:
         """Choose a file name for ``file_content``. Names can repeat, which produces duplicate blobs."""

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from raftd.scheduler.state.commands import Collect, Command, Submit
+from msgspec.structs import replace
+
+from raftd.scheduler.state.commands import Collect, Command, Release, Submit
 from raftd.scheduler.state.model import Task, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection, Reply, TaskChanged
+from raftd.spec.file_names import LAYER_PREFIX
 from tests.verification.sim.reference_scheduler import ModelViolation
 from tests.verification.sim.trace import Trace
 
@@ -42,6 +45,8 @@ class RetentionInvariants:
         for command, reply in results:
             if isinstance(command, Collect):
                 self._collect(command)
+            elif isinstance(command, Release):
+                self._release(command)
             elif isinstance(command, Submit) and _is_over_budget(reply):
                 self._trace.count("over budget")
                 if counts[command.spec.owner] < state.settings.max_uncollected_tasks:
@@ -57,6 +62,17 @@ class RetentionInvariants:
             if task and task.changed_index == changed_index and not (task.checkpoint or task.partial_files):
                 del self.uncollected[task_id]
                 self._trace.count("collected")
+
+    def _release(self, command: Release) -> None:
+        """Only the changes of a single, attended call to its shared directory go, unless the call was retried."""
+        for task in filter(None, map(self.uncollected.get, (*command.task_ids, *command.delivered_ids))):
+            has_layer = any(name.startswith(LAYER_PREFIX) for name, _ in task.spec.files)
+            is_kept = task.job_id or task.spec.keep_result or task.attempts_before_retry or task.released
+            if has_layer and not is_kept and "./" in dict(task.output_files or task.partial_files):
+                self.uncollected[task.id] = replace(task, output_files=(), partial_files=())
+                if not task.checkpoint:
+                    del self.uncollected[task.id]
+                self._trace.count("delivered files released")
 
     def check(self, state: State) -> None:
         """Check that a state has all uncollected tasks and their files. Raises ``ModelViolation``."""

@@ -7,9 +7,10 @@ from raftd.scheduler.state.commands import Cancel, DeleteBlobs, NameBlob, Purge,
 from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Affected, BlobsReleased
+from raftd.scheduler.state.uncollected import is_uncollected
 from raftd.spec.attempt_stats import AttemptStats
 from raftd.spec.editions import Edition
-from raftd.spec.file_names import PINNED_PREFIX
+from raftd.spec.file_names import LAYER_PREFIX, PINNED_PREFIX
 from raftd.spec.limits import MAX_RELEASED
 from raftd.spec.records import BlobRef
 from tests.raftd.scheduler.world import SchedulerWorld, submission
@@ -21,11 +22,10 @@ class CallWorld(SchedulerWorld):
     def __init__(self) -> None:
         super().__init__(["n1"], slots=2)
 
-    def start_call(self, slot: int = 0) -> int:
+    def start_call(self, slot: int = 0, name: str = PINNED_PREFIX + ARGUMENT.digest) -> int:
         """Upload `ARGUMENT`, and start a call that takes it."""
         self.propose(RecordBlob(ARGUMENT, ("n1",)))
-        files = ((PINNED_PREFIX + ARGUMENT.digest, ARGUMENT.digest),)
-        spec = TaskSpec("noop", files=files, edition=Edition.V2)
+        spec = TaskSpec("noop", files=((name, ARGUMENT.digest),), edition=Edition.V2)
         task_id = self.accept(submission(self.new_request_id(), spec)).first_task_id
         self.occupy(task_id, slot=slot)
         return task_id
@@ -182,3 +182,24 @@ def test_other_tasks_keep_no_blobs(calls: CallWorld, spec: TaskSpec) -> None:
     calls.vacate(task_id)
     collect_unused(calls)
     assert not calls.stored
+
+
+@pytest.mark.parametrize("outcome", [AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED])
+@pytest.mark.parametrize("is_named", [False, True])
+def test_delivered_files_are_deleted_and_a_named_call_keeps_its_result(
+    calls: CallWorld, outcome: AttemptOutcome, is_named: bool
+) -> None:
+    store_during_attempt(calls, task_id := calls.start_call(name=f"{LAYER_PREFIX}1"), OTHER, RESULT)
+    calls.vacate(task_id, outcome, result=RESULT, output_files=(("./", OTHER),))
+    assert is_uncollected(calls.task(task_id))
+    calls.propose(Release(delivered_ids=(task_id,) * 2) if is_named else Release((task_id,) * 2))
+    assert not is_uncollected(calls.task(task_id))
+    assert calls.stored == ({ARGUMENT, RESULT} if is_named else {ARGUMENT})
+
+
+def test_files_of_a_call_without_a_shared_directory_stay(calls: CallWorld) -> None:
+    store_during_attempt(calls, task_id := calls.start_call(), OTHER)
+    calls.vacate(task_id, output_files=(("./", OTHER),))
+    calls.propose(Release((task_id,), delivered_ids=(task_id,)))
+    assert is_uncollected(calls.task(task_id))
+    assert OTHER in calls.stored
