@@ -95,7 +95,7 @@ def test_each_call_finds_its_token_in_a_file_that_is_erased_afterwards(cluster: 
         path = Path(os.environ["RAFTCTL_TOKEN_FILE"])
         assert stat.S_IMODE(path.stat().st_mode) == 0o600
         assert not any(value.startswith("attempt-") for value in os.environ.values())
-        subprocess.run([sys.executable, "-m", "raftctl", "submit", "noop"], check=True)
+        subprocess.run([sys.executable, "-P", "-m", "raftctl", "submit", "noop"], check=True)
         return path, path.read_text().strip()
 
     with Client(cluster.endpoints()) as client:
