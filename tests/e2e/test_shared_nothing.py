@@ -47,7 +47,7 @@ def test_tasks_see_no_other_hosts_files(farm: SharedNothingCluster) -> None:
         with Client() as client:
             paths = create_markers()
             for node in "m1", "m2":
-                on_node = client.with_options(require={"host": node})
+                on_node = client.with_options(require={"host": node}, cwd="private")
                 print(on_node.call(lambda paths: list(filter(os.path.exists, paths)), paths).result())
                 paths += on_node.call(create_markers).result()
     """

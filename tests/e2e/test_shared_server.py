@@ -27,7 +27,7 @@ with open(sys.argv[2] + ".out", "w") as file:
 CALL = """
 import os, sys, raftctl
 with raftctl.Client() as client:
-    print(*client.call(lambda: (sys.prefix, os.listdir())).result())
+    print(*client.call(lambda: (sys.prefix, os.getcwd().startswith("/srv/lab"))).result())
 """
 
 
@@ -117,7 +117,7 @@ def check_tasks(server: Server) -> None:
     for rate in ("0.1", "0.01"):
         assert re.fullmatch(r"[45] /srv/envs/anna/train\n", server.run("anna", f"cat {rate}.out"))
     assert server.run("anna", "stat -c '%U %G %a' 0.1.out") == "raft-tasks lab 664\n"
-    assert f"{sys.prefix} []" in server.run("anna", shlex.join([sys.executable, "-c", CALL]))
+    assert f"{sys.prefix} False" in server.run("anna", shlex.join([sys.executable, "-c", CALL]))
 
 
 def check_private_home(server: Server) -> None:

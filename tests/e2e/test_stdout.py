@@ -38,8 +38,13 @@ def test_detached_task_keeps_every_line(cluster: ProcessCluster) -> None:
 
 def test_result_outlasts_the_logs(cluster: ProcessCluster) -> None:
     task = run_detached(cluster, "seq 2000; echo warning >&2")
-    run_detached(cluster, "--array", "1-14", "head -c 1000000 /dev/zero >&2")
-    wait_until(lambda: "warning" not in cluster.run("logs", task).stderr, 30, "the logs to be evicted")
+
+    def displace_logs() -> bool:
+        """Repeated, because the other node may take most of these tasks."""
+        run_detached(cluster, "--array", "1-14", "head -c 1000000 /dev/zero >&2")
+        return "warning" not in cluster.run("logs", task).stderr
+
+    wait_until(displace_logs, 90, "the logs to be evicted")
 
     assert cluster.run("logs", task).stdout == seq(2000)
     assert cluster.run("result", task).stdout == seq(2000)
