@@ -57,7 +57,13 @@ def _should_log(record: logging.LogRecord) -> bool:
     )
 
 
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Filter out the debug records of gRPC's event loop setup, which it repeats for every RPC."""
+    return not str(record.msg).startswith(("[_cygrpc] Loaded running loop", "Using %s as I/O engine"))
+
+
 logging.getLogger("asyncio").addFilter(_should_log)
+logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
 
 _OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 100),

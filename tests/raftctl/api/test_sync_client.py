@@ -3,6 +3,7 @@
 import asyncio
 import concurrent.futures
 import inspect
+import logging
 import os
 import signal
 import subprocess
@@ -80,6 +81,12 @@ async def test_harmless_grpc_poller_errors_are_not_logged(caplog: pytest.LogCapt
         "a real error",
         "invalid literal for int() with base 10: 'seven'",
     ]
+
+
+def test_rpcs_add_nothing_to_a_debug_log(cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.DEBUG), Client(cluster.endpoints) as client:
+        client.status()
+    assert [record.getMessage() for record in caplog.records if record.name.startswith("grpc")] == []
 
 
 OPERATIONS: dict[str, Callable[[Client], Any]] = {
