@@ -159,7 +159,7 @@ def test_no_code_matches_message_text() -> None:
 
 
 def test_shared_errors_spell_options_only_in_complete_commands() -> None:
-    complete_command = re.compile(r"(raftctl|raftd|PROG|uv add|uv lock) .*?([,;] |$)")
+    complete_command = re.compile(r"(raftctl|raftd|PROG|pip list|uv add|uv lock) .*?([,;] |$)")
     option = re.compile(r"--[a-z]{2}")
     violations = [
         f"{name}: {text}"

@@ -123,12 +123,14 @@ def options_entry(options: ProjectOptions) -> Iterator[dict[str, Path]]:
 
 def _suggest_manifest(files: Mapping[str, Path]) -> str:
     """Return the hint for a directory that does not declare its dependencies."""
+    # `pip freeze` would list editable and conda packages by paths that no node has.
+    freeze = "pip list --format=freeze --exclude-editable --exclude pip >requirements.txt"
     if "pyproject.toml" in files:
-        return "uv lock, or pip freeze > requirements.txt"
+        return f"uv lock, or {freeze}"
     for name, path in sorted(files.items()):
         if name.endswith(".py") and "/" not in name and b"# /// script" in path.read_bytes():
             return f"{shlex.quote(str(path))} as the project, since it has inline dependencies"
-    return "pip freeze > requirements.txt"
+    return freeze
 
 
 def _list_script_files(script: Path) -> Listing:

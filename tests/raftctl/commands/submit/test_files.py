@@ -233,6 +233,7 @@ def test_inherit_env_rejects_kind_without_environment(
 def test_project_requires_dependency_file(cli: CliRunner) -> None:
     result = cli("submit", "--project", ".", "shell", "--", "python", "train.py")
     assert result.err.startswith("error: project . has neither uv.lock nor requirements.txt")
+    assert "try: pip list --format=freeze --exclude-editable --exclude pip >requirements.txt" in result.err
 
 
 @pytest.mark.requires("git")
