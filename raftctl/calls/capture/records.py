@@ -20,6 +20,7 @@ from raftd.calls.pickling.variable_pickles import (
     not_sent_message,
 )
 from raftd.calls.reporting import shared_objects
+from raftd.calls.wrappers import memmaps
 from raftd.environment import cipher
 from raftd.environment.snapshot import EncryptedBlob, Link, Place, Record
 
@@ -80,9 +81,10 @@ class RecordWriter:
         message = kind = ""
         for is_lenient in False, True:
             file = _ViewFile()
-            pickler = LinkPickler(
-                file, find_link, provided, value if is_home else None, is_lenient=is_lenient
-            )
+            with memmaps.in_inherited_state():
+                pickler = LinkPickler(
+                    file, find_link, provided, value if is_home else None, is_lenient=is_lenient
+                )
             pickler.describes_kinds = not (is_lenient and self._is_replaced(place))
             try:
                 pickler.dump(value)

@@ -200,7 +200,10 @@ class InterpreterSetup:
 
             function, args = set_max_tasks_per_child, [self.max_tasks, function, tuple(args)]
         if function is not None:
-            self._pickled_initializer = pickle_call(function, tuple(args), {}, references)
+            from raftd.calls.wrappers import memmaps  # lazy: as above
+
+            with memmaps.in_inherited_state():
+                self._pickled_initializer = pickle_call(function, tuple(args), {}, references)
             if tracker:
                 tracker.update(references, checks_imports=False)
         self.program = Setup(), {}

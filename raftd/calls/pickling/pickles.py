@@ -218,8 +218,11 @@ _extra_reducers: ContextVar[Reducers | None] = ContextVar("reducers", default=No
 
 @contextmanager
 def using(reducers: Reducers) -> Iterator[None]:
-    """Extend the ``dispatch_table`` of every pickler that this thread creates inside the block."""
-    token = _extra_reducers.set(reducers)
+    """Extend the ``dispatch_table`` of every pickler that this thread creates inside the block.
+
+    An enclosing block takes precedence.
+    """
+    token = _extra_reducers.set({**reducers, **(_extra_reducers.get() or {})})
     try:
         yield
     finally:
@@ -329,7 +332,7 @@ def is_sharing_error(error: BaseException) -> bool:
 
 
 _MEMMAP_WARNING = (
-    "calls get a copy of the memmap {}, so their writes are lost\n"
+    "calls get a copy of the memmap {}, so they cannot write to its file\n"
     "try: open the file in the function, or with mode='r' if the calls only read it"
 )
 _TENSOR_WARNING = (
@@ -337,7 +340,7 @@ _TENSOR_WARNING = (
     "try: return the updates; or pass tensor.clone() or copy.deepcopy(model) if the calls only read it"
 )
 _ARRAY_WARNING = (
-    "calls get a copy of a NumPy array in shared memory, so their writes are lost\n"
+    "calls get a copy of a NumPy array in shared memory, so they cannot write to the original\n"
     "try: return the updates; or set array.flags.writeable = False if the calls only read it"
 )
 

@@ -1,6 +1,8 @@
 """Pickles an ``np.memmap``, or a view of one, by file name, so that joblib calls can write to it.
 
 joblib's own implementation is private, and returns wrong values for transposed and reversed views.
+
+Other calls get copies. One that a forked pool would share is read-only, so that a write raises instead of being lost.
 """
 
 from __future__ import annotations
@@ -10,13 +12,14 @@ import operator
 import os
 import pickle
 import sys
+import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
 from raftd.base.paths import exists
-from raftd.calls.pickling.pickles import Reducers, WithReducers, using
+from raftd.calls.pickling.pickles import Reducers, WithReducers, shared_memory_warning, using
 from raftd.errors import InvalidArguments
 from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, IN_CHUNK
 from raftd.tasks.pickled_names import pickled
@@ -26,7 +29,12 @@ _HINT = "open it with mode='r' (np.load, joblib.load: mmap_mode='r'), and return
 
 def in_calls(*, is_local: bool) -> AbstractContextManager[None]:
     """Share the memmaps in calls pickled within this block. Reject writable ones that cannot be shared."""
-    return using(_make_reducers(is_local=is_local, is_result=False))
+    return using(_make_reducers(partial(_reduce, is_local=is_local, is_result=False)))
+
+
+def in_inherited_state() -> AbstractContextManager[None]:
+    """Pickle variables or an initializer's arguments within this block: arrays in shared memory become read-only."""
+    return using(_make_reducers(_reduce_inherited))
 
 
 @pickled
@@ -34,12 +42,20 @@ def joblib_batch(batch: Callable[[], Any], is_local: bool) -> WithReducers:
     """Run a joblib batch in a task. Memmaps in its results are shared where possible, and copied otherwise."""
     if operator.length_hint(batch) > 1:
         os.environ[CHECKPOINT_VARIABLE] = IN_CHUNK
-    return WithReducers(batch(), _make_reducers(is_local=is_local, is_result=True))
+    return WithReducers(batch(), _make_reducers(partial(_reduce, is_local=is_local, is_result=True)))
 
 
-def _make_reducers(**options: bool) -> Reducers:
+def _make_reducers(reducer: Callable[[Any], Any]) -> Reducers:
     numpy = sys.modules.get("numpy")
-    return dict.fromkeys((numpy.ndarray, numpy.memmap), partial(_reduce, **options)) if numpy else {}
+    # Another thread may still be importing it.
+    return {cls: reducer for name in ("ndarray", "memmap") if (cls := getattr(numpy, name, None))}
+
+
+def _reduce_inherited(array: Any) -> Any:
+    if not (warning := shared_memory_warning(array)):
+        return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    warnings.warn(warning, RuntimeWarning, stacklevel=1)
+    return *array.__reduce__(), None, None, _set_read_only
 
 
 def _reduce(array: Any, *, is_local: bool, is_result: bool) -> Any:

@@ -52,19 +52,49 @@ def test_warning_is_shown_once_and_respects_caller_filters(cluster: ProcessClust
 
 
 @pytest.mark.nightly
-def test_filters_and_memmaps_are_not_inherited(cluster: ProcessCluster) -> None:
+def test_filters_are_not_inherited(cluster: ProcessCluster) -> None:
     program = """
-        import numpy as np
-        out = np.memmap("out.bin", mode="w+", shape=1)
         warnings.simplefilter("error", ImportWarning)
         with pool() as executor:
             def work():
-                out[0] = 1
                 warnings.warn("raised", ImportWarning)
-            print(executor.submit(work).exception(), out)
+            print(executor.submit(work).exception())
     """
     reference, actual = FORKED.run_both(cluster, program)
-    # A forked worker raises the warning and writes to the caller's array. A node does neither.
-    assert reference.stdout == "raised [1]\n"
-    assert actual.stdout == "None [0]\n"
-    assert "a copy of the memmap" in actual.stderr
+    assert reference.stdout == "raised\n"
+    assert actual.stdout == "None\n"
+
+
+@pytest.mark.requires(modules=["numpy"])
+def test_write_to_inherited_shared_array_raises(cluster: ProcessCluster) -> None:
+    program = """
+        import mmap
+        import numpy as np
+
+        file = np.memmap("out.bin", mode="w+", shape=2)
+        views = {"memory": np.frombuffer(mmap.mmap(-1, 2), "u1")[1:], "private": np.zeros(1)}
+
+        def keep(array):
+            global kept
+            kept = array
+
+        def fill(array):
+            array += 1
+
+        def write(name):
+            fill({"global": file, "initargs": kept, **views}[name])
+
+        def read():
+            return int(file[0] + views["memory"][0])
+
+        with Executor(1, multiprocessing.get_context("fork"), keep, (file[1:],)) as executor:
+            print(executor.submit(read).result(), executor.submit(fill, file[:1]).exception())
+            for name in "global", "initargs", "memory", "private":
+                print(name, type(executor.submit(write, name).exception()).__name__)
+    """
+    reference, actual = FORKED.run_both(cluster, program)
+    assert (
+        reference.stdout == "0 None\nglobal NoneType\ninitargs NoneType\nmemory NoneType\nprivate NoneType\n"
+    )
+    assert actual.stdout == reference.stdout.replace("NoneType", "ValueError", 3)
+    assert "try: open the file in the function" in actual.stderr

@@ -101,6 +101,21 @@ def test_writable_shared_memory_view_warns(tmp_path: Path) -> None:
         dump_call(id, args=(view, view.copy()[:1]), kwargs={})
 
 
+def test_inherited_shared_array_is_read_only_unless_joblib_shares_it(tmp_path: Path) -> None:
+    array: Any = np.memmap(tmp_path / "file", mode="w+", shape=(2, 3))
+    array.flat = range(6)
+    with memmaps.in_inherited_state(), pytest.warns(RuntimeWarning, match="a copy"):
+        call = dump_call(id, args=(array.T, array.copy(), np.zeros(1)), kwargs={})
+    view, *private = pickle.loads(call)[1]
+    assert view.tolist() == array.T.tolist()
+    assert [item.flags.writeable for item in (view, *private)] == [False, True, True]
+
+    with memmaps.in_calls(is_local=True), memmaps.in_inherited_state():
+        call = dump_call(id, args=(array,), kwargs={})
+    pickle.loads(call)[1][0].fill(9)
+    assert (array == 9).all()
+
+
 def test_private_memory_view_does_not_warn(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(bytes(8))
     copy_on_write = np.asarray(np.memmap(tmp_path / "file", mode="c"))
