@@ -137,6 +137,23 @@ def test_writes_that_no_node_can_see_run_on_the_client(farm: SharedNothingCluste
     run(farm, tmp_path, program)
 
 
+def test_text_json_and_orc_files_reach_the_client(farm: SharedNothingCluster, tmp_path: Path) -> None:
+    program = """
+        import dask.bag
+
+        for suffix, write in {
+            "txt": lambda path: dask.bag.from_sequence("ab", npartitions=2).to_textfiles(f"{path}/*.txt"),
+            "json": lambda path: frame.to_json(f"{path}/*.json"),
+            "orc": frame.to_orc,
+        }.items():
+            for directory in os.environ["TMPDIR"], SHARED:  # every node has its own $TMPDIR
+                write(directory)
+                assert len(list(Path(directory).glob(f"*.{suffix}"))) == 2, suffix
+                assert bool(take_warnings()) == (directory != SHARED)
+    """
+    run(farm, tmp_path, program)
+
+
 def test_overwriting_a_client_path_is_never_rejected(farm: SharedNothingCluster, tmp_path: Path) -> None:
     program = """
         (frame * 0).to_parquet("old")

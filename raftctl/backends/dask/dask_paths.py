@@ -31,6 +31,12 @@ from raftd.errors import NotFound
 log = logging.getLogger(__name__)  # not `warnings`: a filter could raise after the old data is gone
 
 _FUSED_TASK = "dask._task_spec._execute_subgraph"  # its inner tasks are recorded instead
+_FILE_WRITERS = {  # their second argument is an fsspec ``OpenFile``
+    "dask.bag.avro._write_avro_part",
+    "dask.bag.core._to_textfiles_chunk",
+    "dask.dataframe.io.csv._write_csv",
+    "dask.dataframe.io.json.write_json_partition",
+}
 _ZARR_METADATA_NAMES = ("zarr.json", ".zarray")  # of formats 3 and 2
 _ZARR_WRAPPER_MODULES = ("xarray.backends.", "xarray.coding.", "xarray.core.indexing")
 
@@ -139,10 +145,10 @@ def _create_node_functions() -> tuple[Callable[..., str], Callable[..., None]]:
 
 
 def _find_target_directory(name: str, task: Any, scope: Graph) -> str | None:
-    """Return the local directory to which a task writes Zarr, CSV, HDF or Parquet data, if any."""
+    """Return the local directory to which one of Dask's writers saves data, if any."""
     if name in STORE_FUNCTIONS:
         return _find_zarr_directory(resolve(task.args[1], scope))
-    if name == "dask.dataframe.io.csv._write_csv":
+    if name in _FILE_WRITERS:
         file = resolve(task.args[1], scope)
         return os.path.dirname(file.path) if _is_local(file.fs) else None
     if name == "dask.dataframe.io.hdf._pd_to_hdf":
@@ -150,14 +156,17 @@ def _find_target_directory(name: str, task: Any, scope: Graph) -> str | None:
         return os.path.dirname(path) if isinstance(path, str) else None
     if type(task.func).__name__ == "ToParquetFunctionWrapper":
         return task.func.path if _is_local(task.func.fs) else None
-    if name == "dask.utils.apply" and _is_parquet_metadata_writer(task.args[0]):
+    if name == "dask.utils.apply" and _has_name(task.args[0], "ArrowDatasetEngine.write_metadata"):
         _, _, file_system, path = (resolve(argument, scope) for argument in task.args[1].args)
+        return path if _is_local(file_system) else None
+    if name == "dask.utils.apply" and _has_name(task.args[0], "ArrowORCEngine.write_partition"):
+        _, path, file_system, _ = (resolve(argument, scope) for argument in task.args[1].args)
         return path if _is_local(file_system) else None
     return None
 
 
-def _is_parquet_metadata_writer(function: object) -> bool:
-    return getattr(function, "__qualname__", "") == "ArrowDatasetEngine.write_metadata"
+def _has_name(function: object, name: str) -> bool:
+    return getattr(function, "__qualname__", "") == name
 
 
 def _find_zarr_directory(array: Any) -> str | None:

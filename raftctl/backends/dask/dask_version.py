@@ -23,10 +23,17 @@ _PRIVATE_NAMES = {
         "utils:apply",
     ),
     "dask.array": ("core:load_store_chunk",),
-    "dask.bag": ("chunk:groupby_tasks_group_hash", "core:collect", "core:map_chunk"),
+    "dask.bag": (
+        "avro:_write_avro_part",
+        "chunk:groupby_tasks_group_hash",
+        "core:_to_textfiles_chunk",
+        "core:collect",
+        "core:map_chunk",
+    ),
     "dask.dataframe": (
         "io.csv:_write_csv",
         "io.hdf:_pd_to_hdf",
+        "io.json:write_json_partition",
         "io.parquet.core:ToParquetFunctionWrapper",
         "shuffle:collect",
     ),
