@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from itertools import takewhile
 
 from raftctl.base.text import sanitize
@@ -14,7 +14,7 @@ from raftctl.errors import UsageError
 from raftd.spec.arrays import SLURM_TASK_ID
 from raftd.spec.shells import SHELLS
 
-_HEADER_BYTES = 16 * 1024
+_MAX_SCRIPT_BYTES = 64 * 1024
 _DIRECTIVE = r"(?m)^(#(?:SBATCH|HQ|PBS|BSUB|\$))([ \t]+-[^#\n]*)"
 
 _BEFORE_SCRIPT = r"(?s)-.*|\w+=.*|pipefail|env|exec|nice|nohup|time"
@@ -29,20 +29,27 @@ _ARRAY_OPTIONS = {
 }
 """Matches what precedes the indexes of a job array, by directive."""
 
+_REPLACEMENTS = {
+    **dict.fromkeys(("SLURM_SUBMIT_DIR", "PBS_O_WORKDIR", "SGE_O_WORKDIR", "LS_SUBCWD"), "$PWD"),
+    **dict.fromkeys(
+        ("SLURM_JOB_ID", "SLURM_JOBID", "SLURM_ARRAY_JOB_ID", "PBS_JOBID", "LSB_JOBID"), "$RAFTD_TASK_ID"
+    ),
+}
+"""The variables that job scripts build paths from and that tasks lack, with their closest equivalents."""
+
 
 def check_directives(options: GlobalOptions, submission: Submission) -> None:
-    """Reject a job array's script that would run once, without an index. Warn about other directives."""
+    """Reject a job script that would lack its array index or use a wrong path. Warn about other directives."""
     words = list(iter_words(submission.args)) if submission.kind == "shell" else []
-    has_index = (
-        get_array(submission) is not None
-        or SLURM_TASK_ID in submission.env
-        or any(word.text.startswith(f"{SLURM_TASK_ID}=") for word in words)
-    )
+    assigned = {*submission.env, *(word.text.partition("=")[0] for word in words if "=" in word.text)}
+    has_index = get_array(submission) is not None or SLURM_TASK_ID in assigned
     for script in dict.fromkeys(_iter_scripts(words)):
-        directives = re.findall(_DIRECTIVE, _read_header(os.path.join(submission.cwd, script)))
+        text = _read_script(os.path.join(submission.cwd, script))
+        directives = re.findall(_DIRECTIVE, _get_header(text))
         if not has_index:
             _reject_array(script, directives)
         if directives:
+            _reject_unset_paths(script, text, {*assigned, *os.environ})
             ignored = f"{directives[0][0]} directives in {sanitize(script)} are ignored"
             notify(options, f"note: {ignored}; use raftctl's options")
 
@@ -57,6 +64,21 @@ def _reject_array(script: str, directives: Iterable[tuple[str, str]]) -> None:
             )
 
 
+def _reject_unset_paths(script: str, text: str, variables: Container[str]) -> None:
+    """Reject ``cd $SLURM_SUBMIT_DIR``, which would go home, and ``/scratch/$SLURM_JOB_ID``, which is all of it."""
+    code = re.sub(r"(?m)(^|\s)#.*", "", text)
+    if not _REPLACEMENTS.keys().isdisjoint(re.findall(r'-[nzv] +["${]*(\w+)', code)):
+        return  # the script tests whether its scheduler has started it
+    for name, replacement in _REPLACEMENTS.items():
+        value = rf'"?(?<!\\)\$(?:{name}\b|\{{{name}\}})"?'
+        is_set = name in variables or re.search(rf"\b{name}:?=", code)
+        if not is_set and re.search(rf"(?:\bcd[ \t]+|/){value}|{value}/", code):
+            raise UsageError(
+                f"{sanitize(script)} uses ${name} in a path, but tasks do not have that variable",
+                f"add the line {name}={replacement} below its directives",
+            )
+
+
 def _iter_scripts(words: Iterable[Word]) -> Iterator[str]:
     """Yield the files that a command runs, directly or through a shell."""
     expects_script = False
@@ -68,11 +90,14 @@ def _iter_scripts(words: Iterable[Word]) -> Iterator[str]:
             expects_script = False
 
 
-def _read_header(script: str) -> str:
-    """Return the lines before a script's first command. Later directives may belong to a script that it writes."""
+def _read_script(script: str) -> str:
     # Lenient: the argument need not be a file, and the node reports an unreadable script.
     if not (os.path.isfile(script) and os.access(script, os.R_OK)):
         return ""
     with open(script, encoding="latin-1") as file:
-        lines = file.read(_HEADER_BYTES).removeprefix("\xef\xbb\xbf").split("\n")
-    return "\n".join(takewhile(lambda line: line.strip()[:1] in ("", "#"), lines))
+        return file.read(_MAX_SCRIPT_BYTES).removeprefix("\xef\xbb\xbf")
+
+
+def _get_header(text: str) -> str:
+    """Return the lines before a script's first command. Later directives may belong to a script that it writes."""
+    return "\n".join(takewhile(lambda line: line.strip()[:1] in ("", "#"), text.split("\n")))

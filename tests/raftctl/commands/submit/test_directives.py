@@ -62,3 +62,35 @@ def test_ordinary_scripts_are_accepted(cli: CliRunner) -> None:
     ]:
         Path("job.sh").write_text(f"#!/bin/bash\n{header}\ntrue\n")
         assert cli("run", "-dq", *shlex.split(args)).code == 0, (header, args)
+
+
+def test_path_from_a_missing_scheduler_variable_is_rejected(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    for line, name in [
+        ("cd $SLURM_SUBMIT_DIR", "SLURM_SUBMIT_DIR"),
+        ('echo start; cd "${PBS_O_WORKDIR}" || exit', "PBS_O_WORKDIR"),
+        ("rm -r /scratch/$USER/$SLURM_JOB_ID", "SLURM_JOB_ID"),
+        ('cp out "$SLURM_SUBMIT_DIR"/results', "SLURM_SUBMIT_DIR"),
+        ("echo 1 > out/${SLURM_ARRAY_JOB_ID}.txt", "SLURM_ARRAY_JOB_ID"),
+    ]:
+        Path("job.sh").write_text(f"#!/bin/bash\n#SBATCH -n 1\ndate\n{line}\n")
+        result = cli("run", "-dq", "bash", "job.sh")
+        assert result.code == ExitCode.USAGE, line
+        assert f"${name}" in result.err
+    assert not cluster.tasks
+
+
+def test_harmless_scheduler_variables_are_accepted(cli: CliRunner) -> None:
+    for line, args in [
+        ("cd $SLURM_SUBMIT_DIR", "--env SLURM_SUBMIT_DIR=. bash job.sh"),
+        (": ${SLURM_JOB_ID:=$$}; mkdir /tmp/$SLURM_JOB_ID", "bash job.sh"),
+        ("cd $SLURM_SUBMIT_DIR", "'SLURM_SUBMIT_DIR=$PWD bash job.sh'"),
+        ("cd $SLURM_SUBMIT_DIR", "sbatch job.sh"),
+        ("cd ${SLURM_SUBMIT_DIR:-.}  # not $SLURM_JOB_ID/", "bash job.sh"),
+        ('if [ -n "$SLURM_JOB_ID" ]; then cd $SLURM_SUBMIT_DIR; fi', "bash job.sh"),
+        ("echo job $SLURM_JOB_ID, rank $SLURM_PROCID/$SLURM_NTASKS", "bash job.sh"),
+        ("export OMP_NUM_THREADS=$SLURM_CPUS_PER_TASK", "bash job.sh"),
+        ("cd runs/$SLURM_ARRAY_TASK_ID", "--array 1-2 bash job.sh"),
+        ("cp a $SLURM_TMPDIR/", "bash job.sh"),
+    ]:
+        Path("job.sh").write_text(f"#!/bin/bash\n#SBATCH -n 1\n{line}\n")
+        assert cli("run", "-dq", *shlex.split(args)).code == 0, (line, args)
