@@ -58,6 +58,19 @@ def split_command(args: Sequence[str]) -> list[Word]:
     return list(dict.fromkeys(iter_words(args)))
 
 
+def list_first_command(args: Sequence[str]) -> list[Word]:
+    """Return the words of the first command that runs, after any ``sh -c`` or ``set``."""
+    command: list[Word] = []
+    for word in iter_words(args):
+        if word.is_program and command:
+            is_shell = os.path.basename(command[0].text) in SHELLS
+            if command[0].text != "set" and not (is_shell and re.fullmatch(r"-[a-z]*c", command[-1].text)):
+                break
+            command = []
+        command.append(word)
+    return command
+
+
 def iter_words(args: Sequence[str]) -> Iterator[Word]:
     """Yield the words of `split_command` in order, including repeated ones."""
     return (word for word in iter_all_words(args) if not word.is_overwritten)

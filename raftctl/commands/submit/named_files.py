@@ -1,6 +1,8 @@
 """Finds the local files that a command names, but that its private directory would lack."""
 
+import glob
 import os
+import re
 import shlex
 from collections import ChainMap, defaultdict
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
@@ -16,7 +18,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.client.blobs.inputs import glob_paths, is_renamed
 from raftctl.client.submission import Submission, get_array
-from raftctl.commands.submit.command_words import Word, iter_all_words, split_command
+from raftctl.commands.submit.command_words import Word, iter_all_words, list_first_command, split_command
 from raftctl.errors import UsageError
 from raftd.files.names import TASK_DIR, check_name, is_output
 from raftd.spec.file_names import INDEX_SEPARATOR, from_utf8, name_for_index, without_index
@@ -24,6 +26,9 @@ from raftd.spec.placeholders import fill, has_placeholder
 
 MAX_CHECKED_TASKS = 100_000
 """How many of an array's tasks are validated individually, which keeps a submission fast."""
+
+_DIRECTORY_PROGRAMS = ("cd", "mkdir")
+"""They name a directory without needing its contents."""
 
 
 class Command(NamedTuple):
@@ -110,6 +115,57 @@ def find_named_files(
                 check_name(name) if command.array_index is None else name_for_index(command.array_index, name)
             ] = Path(name)
     return found
+
+
+def check_named_directories(options: GlobalOptions, submission: Submission, inputs: Collection[str]) -> None:
+    """Report a local directory that a program's arguments name, but that its private directory would lack.
+
+    A program that lists a missing directory often succeeds with no data. Without ``--out``, the directory may be where
+    the program writes, so that gets only a note. Only the first command counts, as it may create what later ones name.
+
+    Raises:
+        UsageError: there is ``--out``, and the directory is neither an input nor an output.
+    """
+    program, *words = list_first_command(submission.args) or [Word("")]
+    names = set(map(without_index, inputs))
+    if program.text in _DIRECTORY_PROGRAMS or submission.inputs or TASK_DIR in names:
+        return
+    texts = [word.path for word in words]
+    seen = {str(parent) for name in names for parent in Path(name, "file").parents} | {os.curdir}
+    for command in iter_commands(submission):
+        for text in _fill_words(texts, submission, command.array_index):
+            name = os.path.normpath(text.partition("=")[2] or text)
+            if name in seen:
+                continue
+            seen.add(name)
+            if is_renamed(name) or not _has_entries(name) or _is_supplied(name, names):
+                continue
+            if any(_may_match_below(pattern, name) for pattern in command.outputs):
+                continue
+            quoted = sanitize(shlex.quote(name))
+            problem = f"the command names the directory {sanitize(name)}, which the task will not have"
+            if submission.outputs:
+                raise UsageError(
+                    problem, f"--in {quoted} if the task reads it, or --out {quoted} if it writes it"
+                )
+            notify(options, f"note: {problem}; to upload it: --in {quoted}")
+            return
+
+
+def _has_entries(name: str) -> bool:
+    """Return whether this is a directory with more than hidden files, such as ``.gitkeep``."""
+    return next(glob.iglob("*", root_dir=name), None) is not None
+
+
+def _may_match_below(pattern: str, directory: str) -> bool:
+    """Return whether an output pattern could match a directory or anything in it. A placeholder could be anything."""
+    heads = Path(re.sub(r"\{[^{}]*\}", "**", pattern)).parts
+    for head, part in zip(heads, Path(directory).parts, strict=False):
+        if head == "**":
+            return True
+        if head != part and not fnmatchcase(part, head):
+            return False
+    return True
 
 
 def _fill_words(texts: Sequence[str], submission: Submission, index: int | None) -> Sequence[str]:

@@ -33,6 +33,8 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(name)
     (tmp_path / "work/.gitignore").write_text("*.log\n")
+    (tmp_path / "work/empty").mkdir()
+    (tmp_path / "work/empty/.gitkeep").touch()
     (tmp_path / "work/outside").symlink_to("../b.csv")
     (tmp_path / "current.fa").symlink_to("ref/g.fa")
     monkeypatch.chdir(tmp_path / "work")
@@ -90,7 +92,16 @@ def list_uploads(cluster: ThreadedCluster, task_id: str = "t1") -> list[str]:
         ("--each f=a.txt --out '*.txt' 'wc {f} > {f.}.n.txt'", ["a.txt"]),
         ("--array 1-2 --out '*.txt' 'wc a.txt > n{}.txt'", ["a.txt"]),
         ("'sort a.txt 2>out.log > b.txt; cat b.txt out.log # see .env'", ["a.txt"]),
-        ("ls data . TOP/work/.env ../b.csv missing", []),
+        ("--out n 'mkdir data && tool data > n'", []),
+        ("--out n 'tar xf TOP/data.tar && tool data > n'", []),
+        ("--out n --in data/x.csv tool data", ["data/x.csv"]),
+        ("--out n --in . tool data", ["./"]),
+        ("--out n tool --root=data data/x.csv", ["data/x.csv"]),
+        ("--out n tool empty", []),
+        ("--out 'data/*.png' tool -o data", []),
+        ("--out '**/*.png' tool -o data/", []),
+        ("--each d=data --out {d}/n tool -o data", []),
+        ("ls . TOP/work/.env ../b.csv missing", []),
         ("""'grep ".*" a.txt; expr 2 \\* 3'""", ["a.txt"]),
         ("--in ../b.csv true", ["b.csv"]),
         ("--in TOP/current.fa --in a.txt true", ["a.txt", "current.fa"]),
@@ -115,6 +126,10 @@ def test_named_files_are_uploaded(
         ("cat outside", ["symlink", "--in outside"]),
         ("--out out.log 'date >> out.log'", ["git ignores", "--in out.log"]),
         ("--out '*' ./run.sh", ["--in run.sh"]),
+        ("--out n 'find data -type f | wc -l > n'", ["--in data", "--out data"]),
+        ("--each n=1,2 --out n{n} 'set -o pipefail; sh run.sh data | wc > n{n}'", ["--in data"]),
+        ("--out '*.png' plot --tables=./data/", ["--in data"]),
+        ("--each d=empty,data --out {d}.n count {d}", ["--in data"]),
         ("--in TOP/ref/g.fa cat TOP/ref/g.fa", ["try: g.fa"]),
         ("--in TOP/ref/g.fa --env REF=TOP/ref/g.fa tool", ["try: g.fa"]),
         ("--in TOP/ref cc -ITOP/ref/v2", ["try: ref/v2"]),
@@ -156,6 +171,19 @@ def test_rerun_does_not_upload_its_earlier_output(
     result = cli(*split(line))
     assert result.code == 0, result.err
     assert list_uploads(cluster) == expected
+
+
+def test_named_directory_may_be_an_undeclared_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    result = cli(*split("tool --into data"))
+    assert result.code == 0
+    assert "--in data" in result.err
+    assert list_uploads(cluster) == []
+
+
+def test_project_supplies_a_named_directory(cli: CliRunner) -> None:
+    Path("requirements.txt").touch()
+    Path("outside").unlink()
+    assert cli(*split("--project . --out n make data")).code == 0
 
 
 def test_nothing_is_uploaded_to_a_shared_directory(cli: CliRunner, cluster: ThreadedCluster) -> None:
