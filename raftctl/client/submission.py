@@ -556,9 +556,9 @@ class Graph(Record):
     Example::
 
         Graph({
-            "train": Submission("shell", ["./train"], outputs="model.bin"),
-            "test": Submission("shell", ["./test"], inputs="train:model.bin"),
-            "clean": Submission("shell", ["./clean"], after="test:any"),
+            "train": Submission("shell", ["sh", "-c", "date >model.bin"], outputs="model.bin"),
+            "test": Submission("shell", ["cat", "model.bin"], inputs="train:model.bin"),
+            "report": Submission("shell", ["echo", "done"], after="test:any"),
         })
 
     Attributes:
