@@ -17,7 +17,7 @@ would start only to be rejected by every leader.
 GPU_NAME = re.compile(r"0|[1-9][0-9]{0,3}|(GPU|MIG)-[\w/-]+", re.ASCII)
 """A GPU index or UUID, as used in ``CUDA_VISIBLE_DEVICES`` and the ``gpus`` label."""
 
-_ADDRESS = r"(\[(?P<v6>[0-9A-Fa-f:.%]+)\]|(?P<host>[^\s\x00-\x1f:\[\]]+)):(?P<port>[0-9]{1,5})"
+_ADDRESS = r"(\[(?P<v6>[0-9A-Fa-f:.%]+)\]|(?P<host>[^\s\x00-\x1f:=@,\[\]]+)):(?P<port>[0-9]{1,5})"
 
 
 def split_address(address: str) -> tuple[str, int]:

@@ -94,6 +94,9 @@ def test_members_without_distinct_hostnames_are_numbered(addresses: tuple[str, .
         pytest.param((), id="no members"),
         pytest.param(("m1",), id="no port"),
         pytest.param(("m1:0",), id="port zero"),
+        pytest.param(("m1=10.0.0.1:7411",), id="name and host"),
+        pytest.param(("anna@m1:7411",), id="user and host"),
+        pytest.param(("m1,m2:7411",), id="two hosts"),
         pytest.param(("0.0.0.0:7411",), id="wildcard host"),
         pytest.param(("m1:7411", "m1:7411"), id="duplicate"),
         pytest.param(("m1:7411", "m1:7412"), id="adjacent ports"),  # a member uses two consecutive ports
