@@ -1,0 +1,94 @@
+"""Calls with ``project=`` run in a copy on every node, and their changes come home to the project."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.fake_uv import UV
+from tests.support.git import git, write_files
+from tests.support.process_cluster import ProcessCluster, new_home
+from tests.support.sdk_programs import DEADLINE_S, remote_environment
+
+pytestmark = pytest.mark.requires("git")
+
+FILES = {
+    ".gitignore": "data/\n",
+    "requirements.txt": "",
+    "tool.py": "from pathlib import Path\ndef save(): Path(__file__).with_name('beside').write_text('new')",
+    "notes": "old",
+    "log": "0",
+    "stale/file": "",
+    "data/table": "ignored",
+}
+
+PROGRAM = """
+import os, shutil, sys
+from pathlib import Path
+from raftctl import DirectoryError, RaftExecutor
+
+project = Path(sys.argv[1])
+
+def edit():
+    import tool
+    tool.save()
+    Path("notes").write_text(Path("notes").read_text() + "!")
+    with open("log", "a") as log:
+        log.write("1")
+    shutil.rmtree("stale")
+    return os.getcwd()
+
+def read(name):
+    return Path(name).read_text()
+
+with RaftExecutor(project=project) as executor:
+    assert executor.submit(edit).result() != str(project)
+    assert [read(project / name) for name in ("beside", "notes", "log")] == ["new", "old!", "01"]
+    assert not (project / "stale").exists()
+    (project / "notes").write_text("mine")
+    assert executor.submit(read, "notes").result() == "mine"
+    assert isinstance(executor.submit(read, "data/table").exception(), DirectoryError)
+
+with RaftExecutor(project=project, share="data") as executor:
+    executor.submit(shutil.copy, "data/table", "notes").result()
+    assert read(project / "notes") == "ignored"
+
+with RaftExecutor(project=project, cwd="private") as executor:
+    executor.submit(lambda: Path("notes").write_text("discarded")).result()
+    assert read(project / "notes") == "ignored"
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[ProcessCluster]:
+    with new_home() as home, pytest.MonkeyPatch.context() as monkeypatch:
+        write_files(home, {"bin/uv": UV.format(log=os.devnull, python=sys.executable)})
+        (home / "bin/uv").chmod(0o755)
+        monkeypatch.setenv("PATH", f"{home / 'bin'}:{os.environ['PATH']}")
+        cluster = ProcessCluster("test", home)
+        cluster.up(1, "--slots", "1")
+        yield cluster
+
+
+@pytest.mark.parametrize("is_local", [True, False], ids=["local", "remote"])
+def test_changes_come_home_to_the_project(cluster: ProcessCluster, tmp_path: Path, is_local: bool) -> None:
+    write_files(project := tmp_path.resolve() / "project", FILES)
+    git(project, "init")
+    (elsewhere := tmp_path / "elsewhere").mkdir()
+    environment = cluster.environment if is_local else remote_environment(cluster, tmp_path)
+    command = [sys.executable, "-c", PROGRAM, str(project)]
+    subprocess.run(command, cwd=elsewhere, env=environment, timeout=DEADLINE_S, check=True)
+    assert not list(elsewhere.iterdir())
+    assert sorted(os.listdir(project)) == [
+        ".git",
+        ".gitignore",
+        "beside",
+        "data",
+        "log",
+        "notes",
+        "requirements.txt",
+        "tool.py",
+    ]
