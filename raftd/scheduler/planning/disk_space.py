@@ -27,7 +27,7 @@ from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.model import AttemptOutcome, BlobRecord, Health, Task
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_class import TaskClass
-from raftd.spec.file_names import MAP_INPUT, PINNED_PREFIX, PROJECT, RUNTIME_ENV, is_upload
+from raftd.spec.file_names import LAYER_PREFIX, MAP_INPUT, PINNED_PREFIX, PROJECT, RUNTIME_ENV, is_upload
 from raftd.spec.limits import SMALL_INPUT_BYTES
 from raftd.spec.reasons import Reason, ReasonCode
 
@@ -46,7 +46,7 @@ class _Inputs:
 
     Attributes:
         file_bytes: the files that are copied, unless the node has reflinks.
-        archive_bytes: the archives, which are extracted.
+        archive_bytes: the archives and a shared directory's layers, which are extracted.
         archives_hash: identifies the tasks that extract the same archives.
         checkpoint_bytes: see ``Checkpoint.restore_bytes``.
         min_bytes, max_bytes: the range of the task's needs across the tracked nodes; 0 if unknown.
@@ -116,12 +116,16 @@ def _input_blobs(state: State, task: Task) -> dict[str, BlobRecord]:
     }
 
 
+def _is_extracted(name: str) -> bool:
+    return name.endswith("/") or name.startswith(LAYER_PREFIX)
+
+
 def _measure(task: Task, blobs: dict[str, BlobRecord]) -> _Inputs:
     sizes = {name: record.ref.size_bytes for name, record in blobs.items()}
-    archive_bytes = sum(size for name, size in sizes.items() if name.endswith("/"))
+    archive_bytes = sum(size for name, size in sizes.items() if _is_extracted(name))
     file_bytes = sum(size for name, size in sizes.items() if is_upload(name) and not name.endswith("/"))
     copies_files = task.spec.kind == "shell" or PROJECT in blobs  # other tasks read the blobs in place
-    archives = sorted(record.ref.digest for name, record in blobs.items() if name.endswith("/"))
+    archives = sorted(record.ref.digest for name, record in blobs.items() if _is_extracted(name))
     checkpoint_bytes = task.checkpoint.restore_bytes if task.checkpoint and task.spec.edition else 0
     return _Inputs(file_bytes if copies_files else 0, archive_bytes, hash(tuple(archives)), checkpoint_bytes)
 

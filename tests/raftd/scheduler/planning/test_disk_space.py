@@ -10,7 +10,7 @@ from raftd.scheduler.state.commands import Occupy, RecordBlob, Submit
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.spec.editions import Edition
 from raftd.spec.explanation_codes import ExplanationCode
-from raftd.spec.file_names import MAP_INPUT, PINNED_PREFIX
+from raftd.spec.file_names import LAYER_PREFIX, MAP_INPUT, PINNED_PREFIX
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import BlobRef
 from raftd.spec.resources import MIB
@@ -98,6 +98,16 @@ def test_requeues_do_not_grow_with_the_queue(count: int) -> None:
     world.step(60)
 
     assert world.refusal_count == SLOTS
+
+
+def test_node_receives_only_as_many_calls_as_copies_fit() -> None:
+    world = DiskWorld(250)
+    for _ in range(20):
+        world.add_files({f"{LAYER_PREFIX}1": 100}, 100)
+
+    world.step(60)
+
+    assert (len(world.running()), world.refusal_count) == (2, SLOTS - 2)
 
 
 def test_resumed_task_waits_until_its_checkpoint_fits() -> None:
