@@ -42,7 +42,7 @@ def test_tasks_that_share_an_input_all_succeed(host: Host, node_count: int, slot
     """Beside three members' two replicas, only one copy fits, and only if the third member drops its download."""
     host.run(f"raftctl cluster up -n {node_count} --slots {slots}")
 
-    host.run(f"raftctl run -d --array 1-{TASK_COUNT} --in in.bin sh -c '{TASK}'")
+    host.run(f"raftctl run -d --no-keep --array 1-{TASK_COUNT} --in in.bin sh -c '{TASK}'")
     host.run("raftctl wait j1", timeout_s=TIMEOUT_S)
 
     tasks = [query(host, f"task info t{number}") for number in range(1, TASK_COUNT + 1)]
