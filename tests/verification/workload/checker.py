@@ -16,6 +16,8 @@ from tests.verification.workload.history import TaskView
 from tests.verification.workload.ledger import END, START, Ledger
 
 MAX_GROWTH = 1.1
+STDOUT = "<stdout>"
+"""The name of a stored stdout among a task's outputs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +120,13 @@ class OnlineChecker:
         else:
             self.count("bytes read", len(actual))
 
+    def check_directory(self, label: str, expected: Mapping[str, bytes], actual: Mapping[str, bytes]) -> None:
+        """Check that a directory has exactly these files, which are given by relative path."""
+        for name in sorted(actual.keys() - expected.keys()):
+            self._on_violation(f"unexpected file: {label}:{name}")
+        for name, data in expected.items():
+            self.check_file(f"{label}:{name}", data, actual.get(name, FileNotFoundError(name)))
+
     def check_pause(self, job_id: str, before: set[FencingToken], after: set[FencingToken]) -> None:
         """Check that a job started no attempts while it was paused."""
         self.count("job pauses")
@@ -127,13 +136,13 @@ class OnlineChecker:
             )
 
     def check_backup(
-        self, backup: BackupContents, task_ids: Iterable[str], outputs: Mapping[str, tuple[str, str]]
+        self, backup: BackupContents, task_ids: Iterable[str], outputs: Mapping[str, Mapping[str, str]]
     ) -> None:
         """Check that a backup contains everything acknowledged before it started.
 
         Args:
             task_ids: acknowledged tasks that cannot have expired.
-            outputs: task id -> (name, digest) of the output file, for tasks that had succeeded.
+            outputs: task id -> the digests of its output files and `STDOUT` by name, for tasks that had succeeded.
         """
         self.count("backups")
         tasks: dict[str, model.Task] = {}
@@ -152,12 +161,13 @@ class OnlineChecker:
             elif task_id in outputs:
                 self.count("files checked in backups")
                 task = tasks[task_id]
-                name, digest = outputs[task_id]
                 files = {file: ref.digest for file, ref in task.output_files}
+                if task.stored_stdout is not None:
+                    files[STDOUT] = task.stored_stdout.digest
                 if task.state is not model.TaskState.SUCCEEDED:
                     self._on_violation(f"wrong state in backup: {task_id} is {task.state.name}")
-                elif files != {name: digest} or digest not in backup.blobs:
-                    self._on_violation(f"wrong or missing file in backup: {task_id}:{name}")
+                elif files != outputs[task_id] or not backup.blobs.issuperset(files.values()):
+                    self._on_violation(f"wrong or missing file in backup: {task_id} has {files}")
 
     def check_checkpoints(self, journal: str) -> None:
         """Check every restore in the journal of the checkpointing tasks."""

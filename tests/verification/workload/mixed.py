@@ -1,4 +1,4 @@
-"""Mixed workload: files, calls, checkpoints, retries, pauses, a schedule and backups, while nodes fail and lose disks.
+"""Mixed workload: files, stdout, calls, pools, checkpoints, retries, pauses, a schedule and backups, under faults.
 
 Each activity runs in its own thread at a fixed rate. Timeouts outlast every fault, so any error is a violation,
 except where the SDK leaves retries to its caller: backups, pauses and resumes.
@@ -10,7 +10,10 @@ import asyncio
 import contextlib
 import math
 import os
+import shutil
 import subprocess
+import sys
+import tempfile
 import threading
 import time
 import traceback
@@ -31,9 +34,10 @@ from raftd.base.formats import FORMAT
 from raftd.errors import BlobNotFound, OutcomeUnknown, RaftdError, Unavailable
 from tests.raftd.backup.contents import read_contents
 from tests.support.process_cluster import ProcessCluster
+from tests.support.sdk_programs import remote_environment
 from tests.support.waiting import wait_until
-from tests.verification.workload import checkpoints, functions, ledger
-from tests.verification.workload.checker import OnlineChecker, Sample
+from tests.verification.workload import checkpoints, functions, ledger, pool_program
+from tests.verification.workload.checker import STDOUT, OnlineChecker, Sample
 from tests.verification.workload.functions import TIMEOUT_S
 from tests.verification.workload.history import (
     CANCEL,
@@ -50,11 +54,20 @@ from tests.verification.workload.history import (
 from tests.verification.workload.nemesis import LONG_LIVED_MEMBER, WORKER, MixedNemesis
 from tests.verification.workload.observer import Observer
 
-CONFIG = "snapshot_entries = 2000\nsnapshot_catchup_entries = 500\nsegment_bytes = 1048576\n"
-"""Node configuration. With the defaults, the log would keep growing for much of an hour under this light load."""
+CONFIG = """
+snapshot_entries = 2000
+snapshot_catchup_entries = 500
+segment_bytes = 1048576
+output_retention_bytes = 4194304
+"""
+"""Node configuration. With the defaults, the Raft log and task logs would keep growing for much of an hour."""
 OWNERS = ("ada", "bob")
 SIZES_BYTES = (100, 20_000, 3_000, 200_000, 1_100_000, 0, 60_000)
 """The largest is just too large for a pack. It dominates a backup, which must fit between faults on a slow machine."""
+STDOUT_LINE_COUNTS = (150_000, 1_000, 75_000)
+"""At about 20 bytes per line, the first and last exceed a log's limit of 1 MiB. None fits in the task record."""
+UNDECLARED_FILE_COUNTS = (3, 120)
+"""Over 100 files are stored as one archive."""
 LANES = 3
 """Maximum number of concurrent two-task pipelines per owner."""
 WORKER_LANES = 2
@@ -80,6 +93,9 @@ REQUIRED_COUNTS = (
     "fixed pipelines",
     "raised timeouts",
     "file arrays",
+    "tasks with undeclared files",
+    "tasks with large stdout",
+    "pools with files",
     "named maps",
     "background jobs",
     "large background jobs",
@@ -92,7 +108,7 @@ REQUIRED_COUNTS = (
     "backups",
 )
 LONG_RUN_S = 900
-LONG_RUN_COUNTS = ("resumed attempts", "checkpoints checked in backups")
+LONG_RUN_COUNTS = ("resumed attempts", "checkpoints checked in backups", "discarded pool edits")
 """Required only in a run of `LONG_RUN_S`, because they depend on where and when the faults strike."""
 
 
@@ -131,8 +147,7 @@ class MixedRun:
         self._samples: list[Sample] = []
         self._tokens: dict[str, str] = {}
         self._submitted_at_s: dict[str, float] = {}  # by task id
-        # Task id -> the name and expected digest of its output file.
-        self._outputs: dict[str, tuple[str, str]] = {}
+        self._outputs: dict[str, dict[str, str]] = {}  # task id -> output name -> expected digest
         # By lane: a fault stalls reads, so a single thread would fall behind until its tasks had expired.
         self._to_reread: list[deque[tuple[float, Callable[[], None]]]] = [deque() for _ in OWNERS * LANES]
 
@@ -170,6 +185,9 @@ class MixedRun:
             ("samples", 5, self._sample),
             ("progress", 60, lambda _: self._log(f"{self._summary()}, {len(self._failures)} violations")),
             ("map", 20, self._run_named_map),
+            ("undeclared files", 25, partial(self._run_undeclared_files, first)),
+            ("large stdout", 25, partial(self._run_large_stdout, second)),
+            ("pool", 50, self._run_pool),
             ("pause", 40, partial(self._pause, second)),
             ("backup", 60, partial(self._backup, operator)),
             ("background job", 20, partial(self._run_background_job, operator, first)),
@@ -227,10 +245,8 @@ class MixedRun:
             [task] = client.wait(task_id, timeout=TIMEOUT_S, on_finished=self._observe_task)
             assert task.owner == OWNERS[lane % len(OWNERS)], f"wrong owner: {task}"
             data += f"{task_id}\n".encode()
-            self._outputs[task_id] = name, digest_of(data)
-            read = partial(self._read, client, task_id, name, data)
-            read()
-            self._to_reread[lane].append((self._now_s() + self._retention_s / 3, read))
+            self._outputs[task_id] = {name: digest_of(data)}
+            self._read_twice(lane, partial(self._read, client, task_id, name, data))
         self._checker.count("pipelines")
 
     def _fix_pipeline(self, client: Client, iteration: int) -> None:
@@ -260,7 +276,7 @@ class MixedRun:
         data = f"fixed {iteration}\n".encode()
         for task_id, name in ((producer, "b"), (consumer, "c")):
             self._wait_for(client, task_id, TaskState.SUCCEEDED)
-            self._outputs[task_id] = name, digest_of(data)
+            self._outputs[task_id] = {name: digest_of(data)}
             self._read(client, task_id, name, data)
         self._checker.count("fixed pipelines")
 
@@ -296,11 +312,99 @@ class MixedRun:
             self._observe_task(task)
             digest = digest_of(inputs.pop(task.task_id) + f"{task.task_id}\n".encode())
             assert task.output_files["b"].digest == digest, f"wrong output file: {task}"
-            self._outputs[task.task_id] = "b", digest  # the next backup must contain it
+            self._outputs[task.task_id] = {"b": digest}  # the next backup must contain it
 
         client.wait(job.task_ids, timeout=ARRAY_TIMEOUT_S, on_finished=check)
         assert not inputs, f"{len(inputs)} tasks of {job.job_id} were not reported"
         self._checker.count("file arrays")
+
+    def _run_undeclared_files(self, client: Client, iteration: int) -> None:
+        """Run a program without ``outputs``, which must return exactly the files that it creates or changes."""
+        data = Random(f"{self._seed}/undeclared/{iteration}").randbytes(
+            SIZES_BYTES[iteration % len(SIZES_BYTES)]
+        )
+        path = self._cluster.home / "undeclared-input"
+        path.write_bytes(data)
+        [digest] = client.upload_files(path).values()
+        count = UNDECLARED_FILE_COUNTS[iteration % len(UNDECLARED_FILE_COUNTS)]
+        body = (
+            "mkdir parts __pycache__; touch __pycache__/skipped; "
+            "echo $RAFTD_FENCING_TOKEN | tee -a changed >.hidden; "
+            f"for n in $(seq {count}); do echo $n $RAFTD_TASK_ID >parts/$n; done; sleep 2"
+        )
+        files = {"changed": digest, "unchanged": digest}
+        task_id = self._submit(client, body, files=files, no_keep=False).task_id
+        task = self._wait_for(client, task_id, TaskState.SUCCEEDED)
+        assert task.uncollected, f"the files are not kept until they are collected: {task}"
+        token = f"{task.attempts[-1].fencing_token}\n".encode()
+        expected = {f"parts/{number}": f"{number} {task_id}\n".encode() for number in range(1, count + 1)}
+        expected |= {"changed": data + token, ".hidden": token}
+        self._outputs[task_id] = {name: ref.digest for name, ref in task.output_files.items()}
+
+        def download() -> None:
+            with tempfile.TemporaryDirectory(dir=self._cluster.home) as directory:
+                client.download_files(task_id, directory)
+                self._checker.check_directory(task_id, expected, _read_directory(Path(directory)))
+
+        self._read_twice(iteration % len(self._to_reread), download)
+        self._checker.count("tasks with undeclared files")
+
+    def _run_large_stdout(self, client: Client, iteration: int) -> None:
+        """Run a program that pauses halfway through its stdout. Each line names the attempt that printed it."""
+        count = STDOUT_LINE_COUNTS[iteration % len(STDOUT_LINE_COUNTS)]
+        seq = 'seq -f "$RAFTD_FENCING_TOKEN %012.0f"'
+        body = f"{seq} {count // 2}; sleep 2; {seq} {count // 2 + 1} {count}"
+        task_id = self._submit(client, body, no_keep=False).task_id
+        token = str(self._wait_for(client, task_id, TaskState.SUCCEEDED).attempts[-1].fencing_token)
+
+        def compute_stdout() -> bytes:
+            return "".join(f"{token} {number:012}\n" for number in range(1, count + 1)).encode() + b"done\n"
+
+        def read() -> None:
+            actual = client.result(task_id, timeout=TIMEOUT_S)
+            self._checker.check_file(f"{task_id}:{STDOUT}", compute_stdout(), actual)
+
+        self._outputs[task_id] = {STDOUT: digest_of(compute_stdout())}
+        self._read_twice(iteration % len(self._to_reread), read)
+        self._checker.count("tasks with large stdout")
+
+    def _run_pool(self, iteration: int) -> None:
+        """Run a pool script that edits files and appends to a log. As a remote client, it gets private copies."""
+        home = self._cluster.home / f"pool-{iteration}"
+        directory, journal = home / "project", home / "journal"
+        (directory / "data").mkdir(parents=True)
+        (directory / "log").touch()
+        inputs = {
+            str(size): Random(f"{self._seed}/pool/{iteration}/{size}").randbytes(size) for size in SIZES_BYTES
+        }
+        for name, data in inputs.items():
+            (directory / "data" / name).write_bytes(data)
+        script = Path(shutil.copy(pool_program.__file__, directory))
+        expected = pool_program.compute_files(inputs) | {script.name: script.read_bytes()}
+
+        result = subprocess.run(
+            [sys.executable, script.name, str(journal)],
+            cwd=directory,
+            env=remote_environment(self._cluster, home) | {"PYTHONPATH": ""},  # or it sends the checkout
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=len(pool_program.PASSES) * TIMEOUT_S,
+            check=False,
+        )
+        assert result.returncode == 0, f"the pool script exited with {result.returncode}: {result.stderr}"
+        actual = _read_directory(directory)
+        actual["log"] = b"".join(sorted(actual["log"].splitlines(keepends=True)))
+        self._checker.check_directory(home.name, expected, actual)
+        edits = journal.read_text().splitlines()
+        self._checker.count("discarded pool edits", len(edits) - len(set(edits)))
+        self._checker.count("pools with files")
+        shutil.rmtree(home)
+
+    def _read_twice(self, lane: int, read: Callable[[], None]) -> None:
+        """Read now, and again after further faults, but before the task expires."""
+        read()
+        self._to_reread[lane].append((self._now_s() + self._retention_s / 3, read))
 
     def _read(self, client: Client, task_id: str, name: str, expected: bytes) -> None:
         actual: bytes | Exception
@@ -468,13 +572,13 @@ class MixedRun:
         self._record("backup", path.name, task_count=len(task_ids))
         self._checker.check_backup(read_contents(path), task_ids, outputs)
 
-    def _build_submission(self, body: str, **options: Any) -> Submission:
+    def _build_submission(self, body: str, *, no_keep: bool = True, **options: Any) -> Submission:
         """Return a shell task that logs its start and end to the ledger."""
         line = f"$RAFTD_TASK_ID $RAFTD_ATTEMPT $RAFTD_FENCING_TOKEN $(date +%s%N) $$ >>'{self._ledger}'"
         return Submission(
             "shell",
             ("sh", "-ec", f"echo start {line}; {body}; echo done; echo end {line}"),
-            no_keep=True,
+            no_keep=no_keep,
             **options,
         )
 
@@ -602,6 +706,10 @@ class MixedRun:
             for name, sample in sorted(last.items())
         ]
         return MixedReport(tuple(lines), tuple(self._failures))
+
+
+def _read_directory(root: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
 
 
 def _list_calls(client: Client, parent_id: str) -> list[models.Task]:

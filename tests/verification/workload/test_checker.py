@@ -13,7 +13,7 @@ from raftd.scheduler.state import model
 from raftd.spec.records import BlobRef
 from tests.raftd.backup.contents import BackupContents
 from tests.verification.workload import checkpoints, ledger
-from tests.verification.workload.checker import OnlineChecker, Sample
+from tests.verification.workload.checker import STDOUT, OnlineChecker, Sample
 from tests.verification.workload.history import AttemptView, TaskView
 
 pytestmark = pytest.mark.ci
@@ -258,7 +258,35 @@ def test_backup_must_contain_acknowledged_tasks_and_files(
     backup: BackupContents, violations: list[str]
 ) -> None:
     checker = RecordingChecker()
-    checker.check_backup(backup, task_ids=["t1"], outputs={"t1": ("a", "d1")})
+    checker.check_backup(backup, task_ids=["t1"], outputs={"t1": {"a": "d1"}})
+    assert checker.violations == violations
+
+
+@pytest.mark.parametrize(
+    ("digest", "violations"),
+    [("s1", []), ("s2", ["wrong or missing file in backup"]), ("", ["wrong or missing file in backup"])],
+)
+def test_backup_must_contain_stdout(digest: str, violations: list[str]) -> None:
+    task = replace(make_backup_task(), stored_stdout=BlobRef(digest, size_bytes=1) if digest else None)
+    checker = RecordingChecker()
+    checker.check_backup(BackupContents([task], {"d1", digest}), ["t1"], {"t1": {"a": "d1", STDOUT: "s1"}})
+    assert checker.violations == violations
+
+
+@pytest.mark.parametrize(
+    ("actual", "violations"),
+    [
+        pytest.param({"log": b"1\n"}, [], id="equal"),
+        pytest.param({"log": b"1\n1\n"}, ["wrong file"], id="appended twice"),
+        pytest.param({}, ["unreadable file"], id="missing"),
+        pytest.param({"log": b"1\n", "log.conflict-t1": b""}, ["unexpected file"], id="conflict"),
+    ],
+)
+def test_directory_must_have_exactly_the_expected_files(
+    actual: dict[str, bytes], violations: list[str]
+) -> None:
+    checker = RecordingChecker()
+    checker.check_directory("t1", {"log": b"1\n"}, actual)
     assert checker.violations == violations
 
 
