@@ -23,6 +23,7 @@ from raftd.calls.reporting import shared_objects
 from raftd.calls.wrappers import memmaps
 from raftd.environment import cipher
 from raftd.environment.snapshot import EncryptedBlob, Link, Place, Record
+from raftd.errors import InvalidArguments
 
 MAX_INLINE_BYTES = 128 * 1024
 """A larger pickle gets its own blob, which is not uploaded again when other variables change."""
@@ -93,6 +94,9 @@ class RecordWriter:
                 if pickles.is_sharing_error(error) or shared_objects.holds_any(value):
                     # The usual advice would silently give each process its own.
                     message = _SHARING_ERROR.format(name, shared_objects.HINT)
+                    break
+                if isinstance(error, InvalidArguments):  # likewise for a memmap that calls cannot write to
+                    message = f"{name} was not sent: {error}\ntry: {error.hint}"
                     break
                 message = not_sent_message(f"{name} cannot be pickled: {error}")
                 if is_opaque(value):

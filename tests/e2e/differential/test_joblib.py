@@ -299,14 +299,20 @@ def test_remote_cluster_accepts_read_only_memmap(cluster: ProcessCluster) -> Non
 
 
 @pytest.mark.parametrize(
-    "name", ["memmap", pytest.param("global memmap with recreated file", marks=pytest.mark.nightly)]
+    ("name", "prefix"),
+    [
+        ("memmap", "InvalidArguments"),
+        # A global only fails the calls that use it.
+        ("global memmap with recreated file", "PicklingError: the global variable out was not sent"),
+    ],
+    ids=["argument", "global"],
 )
-def test_remote_cluster_rejects_writable_memmap(cluster: ProcessCluster, name: str) -> None:
+def test_remote_cluster_rejects_writable_memmap(cluster: ProcessCluster, name: str, prefix: str) -> None:
     reference, actual = REMOTE.run_both(cluster, MATCHING_CASES[name])
     assert reference.exit_code == 0
     assert actual.exit_code == 1
     assert actual.stdout == ""
-    assert "InvalidArguments: calls cannot write to memmap ./out.bin" in actual.exception
+    assert f"{prefix}: calls cannot write to memmap ./out.bin" in actual.exception
     assert "mode='r'" in actual.stderr
     assert "spawn" not in actual.stderr  # the generic hint for unpicklable globals does not apply
 
