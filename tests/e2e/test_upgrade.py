@@ -46,6 +46,8 @@ from tests.e2e import upgrade_client
 from tests.e2e.live_screen import DOWN, ENTER, ESC, TAB, watch_status
 from tests.e2e.state_digests import HASHER_FILE, add_digest_log, compare_digests
 from tests.e2e.upgrade_client import LOAD_OWNER
+from tests.raftctl.cluster.fake_ssh import FAKE_SSH, write_script
+from tests.raftctl.cluster.install.fake_uv import write_uv_wheel
 from tests.support import ROOT
 from tests.support.old_versions import (
     FIXTURES,
@@ -54,6 +56,7 @@ from tests.support.old_versions import (
     export_source,
     find_release,
 )
+from tests.support.ports import free_port
 from tests.support.process_cluster import (
     COMMAND_TIMEOUT_S,
     STABLE_LEADER_CONFIG,
@@ -336,6 +339,17 @@ def collect_queued_work(cluster: ProcessCluster, *clients: Installation) -> None
         client.run_steps("collect", "collect_finished_work")
 
 
+def add_yearly_schedule(client: Installation) -> None:
+    client.raftctl("run", "-d", "--name=program-schedule", "--cron=0 0 1 1 *", "echo", "scheduled")
+
+
+def run_yearly_schedule(client: Installation) -> None:
+    """Run the schedule of `add_yearly_schedule` now, and check its result."""
+    client.raftctl("retry", "program-schedule")
+    client.raftctl("wait", "last")
+    assert client.raftctl("result", "last") == "scheduled\n"
+
+
 @pytest.mark.requires(modules=["dask"])
 def test_rolling_upgrade(
     make_cluster: ClusterFactory,
@@ -468,15 +482,13 @@ def test_data_directories_and_backup_open_whole(
     new = Installation(cluster, tmp_path / "new", next_version)
     old.start_cluster(members=3, settings="snapshot_entries = 500\n")
     old.run_steps("finished_work", "enqueue")
-    old.raftctl("run", "-d", "--name=program-schedule", "--cron=0 0 1 1 *", "echo", "scheduled")
+    add_yearly_schedule(old)
     old.raftctl("backup", "old.backup")
 
     def assert_whole(*nodes: str) -> None:
         assert_versions(cluster, release, upgraded={*nodes, "w1"})
         collect_queued_work(cluster, new)
-        new.raftctl("retry", "program-schedule")
-        new.raftctl("wait", "last")
-        assert new.raftctl("result", "last") == "scheduled\n"
+        run_yearly_schedule(new)
         assert_no_task_failed(cluster)
 
     new.raftctl("cluster", "restart")
@@ -486,6 +498,38 @@ def test_data_directories_and_backup_open_whole(
     new.start_cluster("--from=old.backup", members=1)
     cluster.run("node", "uncordon", "--all")  # a restored cluster starts cordoned
     assert_whole("n1")
+
+
+@pytest.fixture
+def _fake_ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run the hosts' commands locally. With ``usefixtures``, this lasts until the cluster is deleted."""
+    (tmp_path / "home").mkdir()
+    write_script(tmp_path / "ssh", FAKE_SSH)
+    monkeypatch.setenv("HOSTS", str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+
+
+@pytest.mark.usefixtures("_fake_ssh")
+@pytest.mark.parametrize("release", PAST_RELEASES)
+def test_ssh_cluster_opens_whole_after_install(
+    make_cluster: ClusterFactory, tmp_path: Path, release: str, released_version: Path, next_version: Path
+) -> None:
+    write_script(tmp_path / "old-raftd", f'#!/bin/sh\nexec "{tmp_path}/old/bin/python" -Pm raftd "$@"')
+    write_uv_wheel(tmp_path)
+    cluster = make_cluster(size=0)  # not started yet
+    old = Installation(cluster, tmp_path / "old", released_version)
+    new = Installation(cluster, tmp_path / "new", next_version)
+    old.raftctl("cluster", "up", f"--hosts=a:{free_port()}", f"--raftd={tmp_path}/old-raftd", "--slots=1")
+    old.run_steps("finished_work", "enqueue")
+    add_yearly_schedule(old)
+
+    new.raftctl("cluster", "restart", "--install", f"--wheels={tmp_path}")
+    assert cluster.json("version", "--timeout", "60s")["nodes"] == {"a": NEW_VERSION}
+    wait_until(lambda: cluster.json("version")["format"] == NEW_FORMAT, 60, "the new format")
+    cluster.run("node", "label", "a", "gate=open")
+    new.run_steps("collect", "collect_finished_work")
+    run_yearly_schedule(new)
+    assert_no_task_failed(cluster)
 
 
 @pytest.mark.parametrize("release", [name for name in PAST_RELEASES if RELEASED_FORMATS[name] < MIN_FORMAT])

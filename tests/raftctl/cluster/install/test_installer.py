@@ -1,11 +1,7 @@
 """``--install`` with real nodes, a fake ssh and a fake uv. tests/external/test_ssh_install.py uses the real ones."""
 
-import platform
 import re
 import shutil
-import sys
-import sysconfig
-import zipfile
 from pathlib import Path
 
 import pytest
@@ -15,38 +11,17 @@ from raftctl.cluster.up_options import UpOptions
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions
 from raftd.errors import ExitCode, InvalidRequest
+from tests.raftctl.cluster.install.fake_uv import write_uv_wheel
 from tests.raftctl.harness.cli_runner import Raftctl
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(300)]
 
-FAKE_UV = f"""#!/bin/sh
-'''exec' '{sys.executable}' "$0" "$@"
-' '''
-import os, pathlib, sys, venv, zipfile
-if "--version" in sys.argv:
-    sys.exit()
-if "venv" in sys.argv:
-    sys.exit(venv.create(sys.argv[-1], symlinks=True))
-if os.environ["HOST"] in os.environ.get("WITHOUT_INDEX", ""):
-    sys.exit("error: there is no version of rich==1")
-python = pathlib.Path(sys.argv[sys.argv.index("--python") + 1])
-(packages,) = python.parents[1].glob("lib/*/site-packages")
-zipfile.ZipFile(next(arg for arg in sys.argv if arg.endswith(".whl"))).extractall(packages)
-(packages / "google").mkdir()
-(packages / "dependencies.pth").write_text({sysconfig.get_path("purelib")!r})
-python.with_name("raftd").write_text('#!/bin/sh\\nexec "${{0%/*}}/python" -Pm raftd "$@"')
-python.with_name("raftd").chmod(0o700)
-"""
-"""Installs our wheel, and links to this environment's dependencies. It fails on the hosts in $WITHOUT_INDEX."""
-
 
 @pytest.fixture
 def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Return the options that install with `FAKE_UV`, and without Mitsuba."""
-    tag = f"macosx_11_0_{platform.machine()}.manylinux_2_17_{platform.machine()}"
-    with zipfile.ZipFile(tmp_path / f"uv-1.0-py3-none-{tag}.whl", "w") as wheel:
-        wheel.writestr("uv-1.0.data/scripts/uv", FAKE_UV)
+    """Return the options that install with the fake uv, and without Mitsuba."""
+    write_uv_wheel(tmp_path)
     monkeypatch.setattr("raftd.render.PACKAGE", "absent")
     return f"--install --wheels {tmp_path}"
 
