@@ -64,6 +64,16 @@ def open_stream(key: bytes, offset: int = 0) -> Callable[[bytes], bytes]:
     return update
 
 
+def bind_classes() -> None:
+    """Use each cipher once, while ``sys.modules`` still holds the ``cryptography`` that this module imported.
+
+    Its extension module imports its own Python classes on first use, and would otherwise find another installation's.
+    """
+    key = new_key()
+    decrypt(encrypt_with(b"", key), key)
+    open_stream(bytes(32))
+
+
 def encrypt_blob(pieces: Iterable[memoryview], key: bytes) -> bytes:
     """Encrypt a large value with AES-CTR, which unlike Fernet can stream. The key must be unique to the plaintext."""
     encryptor, blob = _stream_cipher(key).encryptor(), io.BytesIO()

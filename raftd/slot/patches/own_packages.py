@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
@@ -75,6 +75,8 @@ def hide_node_packages() -> None:
     """
     loaded = {_package(module) for module in sys.modules}.difference(_RAFTD, sys.stdlib_module_names)
     shadowed = {package for package in loaded if _is_shadowed(package)}
+    if "cryptography" in shadowed:
+        import_module("raftd.environment.cipher").bind_classes()
     if shadowed:
         sys.meta_path.insert(0, _Finder(shadowed))
 
@@ -86,7 +88,25 @@ def _package(module: str) -> str:
 def _is_shadowed(package: str) -> bool:
     """Return whether another version of a package comes first in ``sys.path``."""
     spec = PathFinder.find_spec(package)
-    return spec is not None and spec.origin != getattr(sys.modules[package], "__file__", None)
+    if spec is None or spec.origin == (origin := getattr(sys.modules[package], "__file__", None)):
+        return False
+    return not (origin and spec.origin and _shares_extension(package, Path(origin), Path(spec.origin)))
+
+
+def _shares_extension(package: str, origin: Path, other_origin: Path) -> bool:
+    """Return whether another installation of a package links to an extension module that is already loaded.
+
+    Installers such as uv link one build into many environments. The dynamic linker loads that file only once, so a
+    second import would get an extension that is bound to the first one's classes.
+    """
+    for name, module in [*sys.modules.items()]:
+        if _package(name) == package and isinstance(
+            loader := getattr(module, "__loader__", None), ExtensionFileLoader
+        ):
+            with suppress(OSError, ValueError):  # the other installation has no such file
+                if (other_origin.parent / Path(loader.path).relative_to(origin.parent)).samefile(loader.path):
+                    return True
+    return False
 
 
 class _Finder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB

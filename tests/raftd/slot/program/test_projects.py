@@ -7,11 +7,13 @@ each command and creates an empty virtualenv. The first argument of ``make_assig
 import os
 import pickle
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
+import cryptography
 import pytest
 from msgspec.structs import replace
 
@@ -193,6 +195,25 @@ async def test_project_can_override_raftd_dependencies(tmp_path: Path) -> None:
         assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
         assert isinstance(report.result, bytes)
         assert pickle.loads(report.result) == ("from project", "from project", "Client")
+
+
+@pytest.mark.parametrize("install", [shutil.copy, os.symlink], ids=["copied", "linked"])
+def test_node_and_project_both_use_their_cryptography(tmp_path: Path, install: Any) -> None:
+    """Its extension looks classes up by name on first use. Environments that link to one file share the extension."""
+    shutil.copytree(Path(cryptography.__file__).parent, tmp_path / "cryptography", copy_function=install)
+    code = f"""
+import sys
+from raftd.slot.patches.own_packages import import_first
+cipher = import_first("raftd.environment.cipher", sys.path[:], [{str(tmp_path)!r}], False)
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+
+key = bytes(32)
+data = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor().update(b"x" * 40)
+assert cipher.open_stream(key, 32)(data[32:]) == b"x" * 8
+key, token = cipher.encrypt(b"secret")
+assert cipher.decrypt(token, key) == b"secret"
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 async def test_failed_import_names_the_option_that_installs_the_package(tmp_path: Path) -> None:
