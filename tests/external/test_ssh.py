@@ -50,7 +50,7 @@ def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
         up = "raftctl cluster up farm --hosts m1,m2,m3 --worker-hosts w1,w2 --raftd raft/bin/raftd"
         assert "\n  w2: raft/bin/raftd not found" in run(up, code=ExitCode.DEGRADED)
         (hosts["laptop"].home / "train.py").write_text("print('trained')")
-        assert "--in train.py" in run("raftctl run python train.py", code=2)  # Python: no such file
+        assert run("raftctl run python train.py") == "trained\n"  # a file that the command names is uploaded
         assert run("raftctl run which python") == f"{Path(sys.prefix).resolve()}/bin/python\n"
         for name in ("m1", "m2", "m3", "w1"):
             run(f"raftctl node label {name} host={name}")
