@@ -82,7 +82,7 @@ async def view_cluster(
     presumed_up = frozenset(workers).difference(probed, disconnected, process_states)
     pool_workers = {row.name for row in status.nodes if row.is_in_pool}
     unreachable = tuple(name for name in prober.unreachable_names() if name not in pool_workers)
-    if prober.status is not None:
+    if prober.status is not None or (stale and status.leader in prober.infos):
         # An outdated join file can list replaced members that the leader no longer reports.
         current_nodes = {*router.nodes.addresses, *(row.name for row in status.nodes if not row.is_removed)}
         unreachable = tuple(name for name in unreachable if name in current_nodes)

@@ -70,10 +70,11 @@ async def test_node_with_stale_addresses_is_reported_once(cluster: ThreadedClust
 
 
 @pytest.mark.cluster(1)
-async def test_replaced_member_in_stale_join_file_is_ignored(cluster: ThreadedCluster) -> None:
+@pytest.mark.parametrize("stale", [False, True])
+async def test_replaced_member_in_stale_join_file_is_ignored(cluster: ThreadedCluster, stale: bool) -> None:
     endpoints = replace(cluster.endpoints, addresses=(("old", "127.0.0.1:1"), *cluster.endpoints.addresses))
     async with AsyncClient(endpoints) as client:
-        view = await client._internal.cluster.view()
+        view = await client._internal.cluster.view(stale=stale)
         assert view.unresponsive == ()
         assert is_degraded(diagnose(view)) is False
 
