@@ -35,9 +35,19 @@ SYNC_INTERVAL_S = 5.0
 
 def mention_files(options: GlobalOptions, ids: Sequence[str], tasks: Sequence[Task] = ()) -> None:
     """Explain how to download the output files of these ids, if there are any. `tasks` is a sample of them."""
-    if ids:
-        into = shlex.quote(_suggest_directory(tasks))
-        output.notify(options, f"to download the output files: {prog()} result {' '.join(ids)} --into {into}")
+    if not ids:
+        return
+    commands = {" ".join(ids): _suggest_directory(tasks)}
+    jobs_by_name = defaultdict[str, set[str | None]](set)
+    for task in tasks:
+        for name in task.output_files if task.array_index is not None else ():
+            jobs_by_name[name].add(task.job_id)
+    if any(len(jobs) > 1 for jobs in jobs_by_name.values()):  # `{}` is unique only within an array
+        commands = {ident: f"DIR/{ident}/{{}}" for ident in ids}
+    for selector, into in commands.items():
+        output.notify(
+            options, f"to download the output files: {prog()} result {selector} --into {shlex.quote(into)}"
+        )
 
 
 def _suggest_directory(tasks: Sequence[Task]) -> str:
@@ -87,6 +97,7 @@ class Downloader:
         self.conflicts: dict[Path, Path] = {}
         self._may_repeat = submission is None or not is_generated_id(submission.request_id)
         self._writers: dict[Path, str] = {}
+        self._job_ids: dict[str, str | None] = {}  # by writer
         self._written_dirs: set[Path] = set()
         self._saved_tasks: list[Task] = []
         self._synced_count = 0  # of `_saved_tasks`
@@ -103,11 +114,14 @@ class Downloader:
 
     def _claim_path(self, task: Task, directory: Path, name: str) -> None:
         """Reserve a path for a task. Raises CliError if another task has claimed it."""
+        self._job_ids[task.task_id] = task.job_id
         if (writer := self._writers.setdefault(directory / name, task.task_id)) != task.task_id:
-            per_task_dir = shlex.quote(os.path.join(self._into, "{}"))
+            # `{}` is unique only within an array.
+            subdir = task.job_id if task.job_id and task.job_id != self._job_ids[writer] else "{}"
+            separate_dir = shlex.quote(os.path.join(self._into, subdir))
             raise CliError(
                 f"{writer} and {task.task_id} both returned {sanitize(name)}",
-                f"{prog()} result {task.job_id or f'{writer},{task.task_id}'} --into {per_task_dir}",
+                f"{prog()} result {task.job_id or f'{writer},{task.task_id}'} --into {separate_dir}",
             )
 
     def validate(self, task: Task) -> None:

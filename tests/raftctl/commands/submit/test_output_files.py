@@ -259,6 +259,25 @@ def test_outputs_are_downloaded_as_tasks_finish(cli: CliRunner, cluster: Threade
     }
 
 
+@pytest.mark.parametrize(
+    "command", [("wait", "j1", "j2"), ("result", "j1", "j2", "--into", "DIR/{}")], ids=["wait", "result"]
+)
+def test_hints_separate_jobs_with_the_same_indexes_and_file_names(
+    cli: CliRunner, cluster: ThreadedCluster, command: tuple[str, ...]
+) -> None:
+    for _ in range(2):
+        assert cli("run", "-d", "--array", "1-2", "--out", "a.o", "cc").code == 0
+    for number in range(1, 5):
+        cluster.finish_task(f"t{number}", files={"a.o": b"%d" % number})
+
+    hints = [line.partition("raftctl result ")[2] for line in cli(*command).err.splitlines()]
+    assert any(hints)
+    for hint in filter(None, hints):
+        assert cli("result", *shlex.split(hint)).code == 0, hint
+    assert {"3", "4"} <= {path.read_text() for path in Path("DIR").rglob("a.o")}
+    assert not any("{}/{}" in hint for hint in hints)
+
+
 def test_downloaded_files_get_correct_modes(cli: CliRunner, cluster: ThreadedCluster) -> None:
     Path("main.o").touch(0o600)
     # The harness marks a file as executable if it starts with "#!".
