@@ -61,7 +61,9 @@ class CallDriver:
         )
         self.results = ResultDelivery(self.completer, self.output, self.dropped, monitor, stream.changed)
         self.arguments = FutureArguments(self.inbox, self.completer, self.dropped, self._list_calls)
-        self._releaser = Releaser(connection.sender, connection.blobs, lambda: self._core.tasks)
+        self._releaser = Releaser(
+            connection.sender, connection.blobs, lambda: self._core.tasks, stream.flush_cancels
+        )
         self.files = FileExchange(self, stream, connection.blobs)
         self.lost_error: ClusterLost | None = None
         self._notifier.subscribe(self.on_fatal_error)

@@ -14,7 +14,7 @@ import contextlib
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
 from raftctl.calls.call import Call
@@ -44,14 +44,20 @@ class Releaser:
 
     Args:
         list_calls: returns the unfinished calls.
+        flush_cancels: waits for the cluster to confirm the cancellations so far.
     """
 
     def __init__(
-        self, sender: Sender, blobs: CachingBlobStore, list_calls: Callable[[], Iterable[Call]]
+        self,
+        sender: Sender,
+        blobs: CachingBlobStore,
+        list_calls: Callable[[], Iterable[Call]],
+        flush_cancels: Callable[[], Awaitable[None]],
     ) -> None:
         self._sender = sender
         self._blobs = blobs
         self._list_calls = list_calls
+        self._flush_cancels = flush_cancels
         self._task_ids: list[str] = []
         self._delivered_ids: list[str] = []  # named calls, of which only the files are released
         self._cancelled: list[Call] = []  # they may get their ids later
@@ -134,6 +140,8 @@ class Releaser:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._wakeup.wait(), 0 if self._is_flushing else BATCH_INTERVAL_S)
             self._wakeup.clear()
+            if self._cancelled:  # the cluster skips a call that may still run
+                await self._flush_cancels()
             task_ids, digests = self._take_batch()
             for start in range(0, max(len(task_ids), len(digests)), MAX_RELEASED):
                 part = slice(start, start + MAX_RELEASED)

@@ -135,6 +135,9 @@ def test_failed_and_cancelled_calls_release_large_arguments(cluster: ThreadedClu
     assert client.call(ord, os.urandom(PACKED_BYTES)).exception(TIMEOUT_S)
     cluster.pause_scheduling()
     wait_until_accepted(future := client.call(len, os.urandom(PACKED_BYTES)))
+    cluster.nodes[cluster.leader].failures["Cancel"] = [
+        Failure("outcome_unknown")
+    ]  # the release must not overtake the retry
     assert future.cancel()
     client.close()
     assert count_large(cluster) == 0
