@@ -152,8 +152,11 @@ def test_temporary_files_stay_on_the_node_if_the_program_runs_in_tmp(run: Runner
 def test_unshared_name_breaks_the_executor_and_fails_the_program(run: Runner) -> None:
     output = run(
         """
-        with RaftExecutor(1) as executor:
-            futures = [executor.submit(read, "top") for _ in range(30)]
+        with Client() as client:
+            gate = client.submit(Submission("noop", delay="1h")).task_id  # once it is broken, `submit` raises
+            with RaftExecutor(1, after=[f"{gate}:any"]) as executor:
+                futures = [executor.submit(read, "top") for _ in range(30)]
+                client.cancel(gate)
         print("tasks:", sum(future.node != "" for future in futures))
         """,
         code=120,
