@@ -31,7 +31,7 @@ class Call(Struct, eq=False):
         parent: the task id and attempt number whose failure cancels the call.
         directory: the one that it runs in a copy of, on a node that cannot see it.
         snapshot: that directory's layers. Released once the cluster accepts it.
-        layers: their digests, from then on.
+        layers: their digests, which stay.
     """
 
     future: Future[Any]
@@ -77,9 +77,12 @@ class Call(Struct, eq=False):
         self.stored_bytes = self.stored_bytes or self.pickled.count_new_bytes()
         self.parts = tuple(self.pickled.parts)
 
+    def set_snapshot(self, snapshot: Snapshot) -> None:
+        """Set `snapshot` and `layers`."""
+        self.snapshot, self.layers = snapshot, tuple(snapshot.blobs)
+
     def drop_payload(self) -> None:
         """Free the pickle."""
-        self.layers = tuple(self.snapshot.blobs)
         self.pickled, self.snapshot = NO_CALL, NO_SNAPSHOT
 
     def encode(self) -> pb.Submission:

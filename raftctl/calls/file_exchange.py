@@ -83,7 +83,7 @@ class FileExchange:
         if self.broken_error is not None:
             self._fail(call, self.broken_error)
         elif not self._waiting and (snapshot := call.directory.peek()) is not None:
-            call.snapshot = snapshot
+            call.set_snapshot(snapshot)
             self._stream.core.add(call)
         else:
             self._stream.core.add(call, is_ready=False)
@@ -111,7 +111,7 @@ class FileExchange:
             return
         for call in calls:
             if call.stage is Stage.WAITING:  # otherwise it was cancelled
-                call.snapshot = snapshot
+                call.set_snapshot(snapshot)
                 self._stream.core.add(call)
 
     async def _upload(self, snapshot: Snapshot) -> None:

@@ -158,7 +158,7 @@ class Releaser:
             del self._due_s[digest]
         # These return with the calls that use them.
         in_use = {digest for call in self._list_calls() for digest in call.pickled.parts or call.parts}
-        in_use.update(*(call.snapshot.blobs or call.layers for call in self._list_calls()))
+        in_use.update(*(call.layers for call in self._list_calls()))
         digests = [digest for digest in due if digest not in in_use]
         self._blobs.invalidate(digests)
         return task_ids, digests
