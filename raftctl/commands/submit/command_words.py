@@ -16,6 +16,8 @@ _TOKEN = rf"(?s)#[^\n]*|(?P<word>(?:{QUOTED}|\{{[^\s{{}}][^{{}};]*\}}|[^\s;&|<>(
 
 _SEPARATORS = ";&|(`\n"
 
+_SETUP_COMMANDS = ("set", "cd", "export", "source", ".", "module", "conda")
+
 _APPENDERS = ("tee -a ", "tee --append ")
 
 _WORKING_DIRECTORY = r"\$PWD\b|\$\{PWD\}|\$\(pwd\)"
@@ -59,16 +61,17 @@ def split_command(args: Sequence[str]) -> list[Word]:
 
 
 def list_first_command(args: Sequence[str]) -> list[Word]:
-    """Return the words of the first command that runs, after any ``sh -c`` or ``set``."""
+    """Return the words of the first command that runs, after any ``sh -c`` or setup such as ``cd``."""
     command: list[Word] = []
     for word in iter_words(args):
         if word.is_program and command:
             is_shell = os.path.basename(command[0].text) in SHELLS
-            if command[0].text != "set" and not (is_shell and re.fullmatch(r"-[a-z]*c", command[-1].text)):
+            is_wrapper = is_shell and re.fullmatch(r"-[a-z]*c", command[-1].text)
+            if command[0].text not in _SETUP_COMMANDS and not is_wrapper:
                 break
             command = []
         command.append(word)
-    return command
+    return [] if command and command[0].text in _SETUP_COMMANDS else command
 
 
 def iter_words(args: Sequence[str]) -> Iterator[Word]:

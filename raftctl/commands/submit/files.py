@@ -29,12 +29,8 @@ from raftctl.client.process.omitted_files import find_omitted
 from raftctl.client.reads.resolutions import ForeignName
 from raftctl.client.submission import Submission, get_array
 from raftctl.commands.submit.command_words import QUOTED
-from raftctl.commands.submit.named_files import (
-    MAX_CHECKED_TASKS,
-    check_named_directories,
-    find_named_files,
-    iter_commands,
-)
+from raftctl.commands.submit.named_directories import find_named_directories
+from raftctl.commands.submit.named_files import MAX_CHECKED_TASKS, find_named_files, iter_commands
 from raftctl.commands.submit.renamed_inputs import check_renamed_inputs, use_staged_names
 from raftctl.commands.submit.retry_hints import find_retry_target
 from raftctl.commands.submit.stdin import read_blank_input, spool_stdin
@@ -93,7 +89,7 @@ async def attach_files(
             list_project = partial(_list_project, local.project, project_options)
             names |= find_named_files(options, submission, names, list_project)
             if local.project is None:  # a project has its own note about omitted directories
-                check_named_directories(options, submission, names)
+                names |= find_named_directories(options, submission, names)
             check_input_limits({*uploads, *names}, get_array(submission))
             words = (word.text for command in iter_commands(submission) for word in command.words)
             inputs = _as_input(local.project, project_options) | names

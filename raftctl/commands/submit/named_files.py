@@ -1,8 +1,6 @@
 """Finds the local files that a command names, but that its private directory would lack."""
 
-import glob
 import os
-import re
 import shlex
 from collections import ChainMap, defaultdict
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
@@ -18,7 +16,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.client.blobs.inputs import glob_paths, is_renamed
 from raftctl.client.submission import Submission, get_array
-from raftctl.commands.submit.command_words import Word, iter_all_words, list_first_command, split_command
+from raftctl.commands.submit.command_words import Word, iter_all_words, split_command
 from raftctl.errors import UsageError
 from raftd.files.names import TASK_DIR, check_name, is_output
 from raftd.spec.file_names import INDEX_SEPARATOR, from_utf8, name_for_index, without_index
@@ -26,9 +24,6 @@ from raftd.spec.placeholders import fill, has_placeholder
 
 MAX_CHECKED_TASKS = 100_000
 """How many of an array's tasks are validated individually, which keeps a submission fast."""
-
-_DIRECTORY_PROGRAMS = ("cd", "mkdir")
-"""They name a directory without needing its contents."""
 
 
 class Command(NamedTuple):
@@ -88,9 +83,9 @@ def find_named_files(
         covering = [pattern for pattern in patterns if is_output(name, [pattern])]
         if covering and word.is_input:
             may_be_stale = False  # without the upload, its download would replace the contents
-        elif covering and "/" not in name and not upstream and not _describe_private(name, get_ignore):
+        elif covering and "/" not in name and not upstream and not describe_private(name, get_ignore):
             # Uploading from an output directory would create it, and break a rerun's `mkdir`.
-            others = set(_fill_words(all_words, submission, command.array_index)) - {word.path}
+            others = set(fill_words(all_words, submission, command.array_index)) - {word.path}
             may_be_stale = not any(_names_output(text, name, covering, supplied) for text in others)
         else:
             may_be_stale = bool(covering or upstream)
@@ -105,7 +100,7 @@ def find_named_files(
                     f"note: the task directory will not contain {sanitize(name)}; to upload it: {hint}",
                 )
                 has_warned = True
-        elif problem := _describe_private(name, get_ignore):
+        elif problem := describe_private(name, get_ignore):
             raise UsageError(
                 f"the command names {sanitize(name)}, which is not uploaded automatically: {problem}",
                 hint if covering else f"{hint} if the task reads it, or --out {quoted} if it writes it",
@@ -117,58 +112,8 @@ def find_named_files(
     return found
 
 
-def check_named_directories(options: GlobalOptions, submission: Submission, inputs: Collection[str]) -> None:
-    """Report a local directory that a program's arguments name, but that its private directory would lack.
-
-    A program that lists a missing directory often succeeds with no data. Without ``--out``, the directory may be where
-    the program writes, so that gets only a note. Only the first command counts, as it may create what later ones name.
-
-    Raises:
-        UsageError: there is ``--out``, and the directory is neither an input nor an output.
-    """
-    program, *words = list_first_command(submission.args) or [Word("")]
-    names = set(map(without_index, inputs))
-    if program.text in _DIRECTORY_PROGRAMS or submission.inputs or TASK_DIR in names:
-        return
-    texts = [word.path for word in words]
-    seen = {str(parent) for name in names for parent in Path(name, "file").parents} | {os.curdir}
-    for command in iter_commands(submission):
-        for text in _fill_words(texts, submission, command.array_index):
-            name = os.path.normpath(text.partition("=")[2] or text)
-            if name in seen:
-                continue
-            seen.add(name)
-            if is_renamed(name) or not _has_entries(name) or _is_supplied(name, names):
-                continue
-            if any(_may_match_below(pattern, name) for pattern in command.outputs):
-                continue
-            quoted = sanitize(shlex.quote(name))
-            problem = f"the command names the directory {sanitize(name)}, which the task will not have"
-            if submission.outputs:
-                raise UsageError(
-                    problem, f"--in {quoted} if the task reads it, or --out {quoted} if it writes it"
-                )
-            notify(options, f"note: {problem}; to upload it: --in {quoted}")
-            return
-
-
-def _has_entries(name: str) -> bool:
-    """Return whether this is a directory with more than hidden files, such as ``.gitkeep``."""
-    return next(glob.iglob("*", root_dir=name), None) is not None
-
-
-def _may_match_below(pattern: str, directory: str) -> bool:
-    """Return whether an output pattern could match a directory or anything in it. A placeholder could be anything."""
-    heads = Path(re.sub(r"\{[^{}]*\}", "**", pattern)).parts
-    for head, part in zip(heads, Path(directory).parts, strict=False):
-        if head == "**":
-            return True
-        if head != part and not fnmatchcase(part, head):
-            return False
-    return True
-
-
-def _fill_words(texts: Sequence[str], submission: Submission, index: int | None) -> Sequence[str]:
+def fill_words(texts: Sequence[str], submission: Submission, index: int | None) -> Sequence[str]:
+    """Expand the placeholders for an array index, if there is one."""
     if index is None or (array := get_array(submission)) is None:
         return texts
     return [from_utf8(fill(text, index, array.values_at(index))) for text in texts]
@@ -178,7 +123,7 @@ def _names_output(text: str, name: str, patterns: Sequence[str], inputs: Contain
     """Return whether a word stands for a file other than `name` that the output patterns could be meant for."""
     other = os.path.normpath(text.partition("=")[2] or text)
     # Lenient: the word need not be a path.
-    is_other_file = other != name and not os.path.isdir(other) and not _is_supplied(other, inputs)
+    is_other_file = other != name and not os.path.isdir(other) and not is_supplied(other, inputs)
     return is_other_file and is_output(other, patterns)
 
 
@@ -197,7 +142,7 @@ def _iter_missing(
 
     def is_in_every_task(name: str) -> bool:
         return name in list_project() or (
-            has_own_inputs and all(_is_supplied(name, own) for own in by_index.values())
+            has_own_inputs and all(is_supplied(name, own) for own in by_index.values())
         )
 
     for command in iter_commands(submission):
@@ -210,7 +155,7 @@ def _iter_missing(
         for word in command.words:
             if files := list(_iter_literal_files(word)):
                 missing = [
-                    name for name in files if not _is_supplied(name, names) and not is_in_every_task(name)
+                    name for name in files if not is_supplied(name, names) and not is_in_every_task(name)
                 ]
             elif word.is_glob:
                 missing = _expand(
@@ -237,16 +182,17 @@ def _expand(pattern: str, inputs: Collection[str], list_project: Callable[[], Co
         return []
     # Lenient: a word that only resembles a glob must not cause an error.
     names = [os.path.normpath(match) for match in glob_paths(pattern) if os.path.isfile(match)]
-    return [] if any(_is_supplied(name, inputs) or name in list_project() for name in names) else names
+    return [] if any(is_supplied(name, inputs) or name in list_project() for name in names) else names
 
 
-def _is_supplied(name: str, inputs: Container[str]) -> bool:
+def is_supplied(name: str, inputs: Container[str]) -> bool:
+    """Return whether a name is an input, or lies in an input directory."""
     return (
         name in inputs or TASK_DIR in inputs or any(f"{parent}/" in inputs for parent in Path(name).parents)
     )
 
 
-def _describe_private(name: str, get_ignore: Callable[[], GitIgnore]) -> str:
+def describe_private(name: str, get_ignore: Callable[[], GitIgnore]) -> str:
     """Return why a file may hold secrets, or "" if it is safe to upload."""
     real_name = os.path.relpath(os.path.realpath(name))
     if is_renamed(real_name):

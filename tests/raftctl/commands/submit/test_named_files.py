@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.blobs.inputs import resolve_inputs
+from raftctl.commands.submit.named_directories import MAX_DIRECTORY_MIB
 from raftd.errors import ExitCode
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import is_upload
@@ -23,7 +24,8 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 _FILES = (
     "work/a.txt", "work/b.txt", "work/c d.csv", "work/run.sh", "work/sort", "work/.env", "work/out.log",
     "work/data/x.csv", "work/data/y.csv", "work/s.blend", "textures/wood.png", "b.csv", "ref/g.fa", "ref/v2/h.fa",
-    "work/p09", "work/p10",
+    "work/p09", "work/p10", "work/runs/1.log", "work/conf/a.ini", "work/conf/.key", "work/src/lib/m.py",
+    "work/src/__pycache__/m.pyc", "work/src/.DS_Store",
 )  # fmt: skip
 
 
@@ -32,7 +34,7 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in _FILES:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(name)
-    (tmp_path / "work/.gitignore").write_text("*.log\n")
+    (tmp_path / "work/.gitignore").write_text("*.log\n__pycache__\n")
     (tmp_path / "work/empty").mkdir()
     (tmp_path / "work/empty/.gitkeep").touch()
     (tmp_path / "work/outside").symlink_to("../b.csv")
@@ -92,6 +94,14 @@ def list_uploads(cluster: ThreadedCluster, task_id: str = "t1") -> list[str]:
         ("--each f=a.txt --out '*.txt' 'wc {f} > {f.}.n.txt'", ["a.txt"]),
         ("--array 1-2 --out '*.txt' 'wc a.txt > n{}.txt'", ["a.txt"]),
         ("'sort a.txt 2>out.log > b.txt; cat b.txt out.log # see .env'", ["a.txt"]),
+        ("--out n 'find data -type f | wc -l > n'", ["data/"]),
+        ("--each n=1,2 --out n{n} 'set -o pipefail; sh run.sh data | wc > n{n}'", ["data/", "run.sh"]),
+        ("--out '*.png' plot --tables=./data/", ["data/"]),
+        ("--out model.pt train --logdir data", ["data/"]),
+        ("pytest src", ["src/"]),
+        ("'module load tool && cd src && tool --path=lib'", ["src/lib/"]),
+        ("'cd data && find .'", ["data/"]),
+        ("--out n 'rm -r runs; tool > n'", []),
         ("--out n 'mkdir data && tool data > n'", []),
         ("--out n 'tar xf TOP/data.tar && tool data > n'", []),
         ("--out n --in data/x.csv tool data", ["data/x.csv"]),
@@ -126,10 +136,9 @@ def test_named_files_are_uploaded(
         ("cat outside", ["symlink", "--in outside"]),
         ("--out out.log 'date >> out.log'", ["git ignores", "--in out.log"]),
         ("--out '*' ./run.sh", ["--in run.sh"]),
-        ("--out n 'find data -type f | wc -l > n'", ["--in data", "--out data"]),
-        ("--each n=1,2 --out n{n} 'set -o pipefail; sh run.sh data | wc > n{n}'", ["--in data"]),
-        ("--out '*.png' plot --tables=./data/", ["--in data"]),
-        ("--each d=empty,data --out {d}.n count {d}", ["--in data"]),
+        ("--out n 'find runs -type f | wc -l > n'", ["runs/1.log", "--in runs", "--out runs"]),
+        ("--out '*.png' plot --settings=./conf/", ["conf/.key", "--in conf"]),
+        ("--each d=data,conf --out {d}.n count {d}", ["--in conf"]),
         ("--in TOP/ref/g.fa cat TOP/ref/g.fa", ["try: g.fa"]),
         ("--in TOP/ref/g.fa --env REF=TOP/ref/g.fa tool", ["try: g.fa"]),
         ("--in TOP/ref cc -ITOP/ref/v2", ["try: ref/v2"]),
@@ -173,11 +182,30 @@ def test_rerun_does_not_upload_its_earlier_output(
     assert list_uploads(cluster) == expected
 
 
-def test_named_directory_may_be_an_undeclared_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    result = cli(*split("tool --into data"))
+@pytest.mark.parametrize(
+    "line",
+    ["tool --into runs", "--out model.pt train --logdir runs", "--out model.pt train --cache-dir=runs"],
+)
+def test_private_directory_may_be_where_the_program_writes(
+    cli: CliRunner, cluster: ThreadedCluster, line: str
+) -> None:
+    result = cli(*split(line))
     assert result.code == 0
-    assert "--in data" in result.err
+    assert "--in runs" in result.err
     assert list_uploads(cluster) == []
+
+
+def test_large_directory_needs_to_be_declared(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    with open("data/x.csv", "wb") as file:
+        file.truncate((MAX_DIRECTORY_MIB << 20) + 1)
+    assert cli(*split("--out n count data")).code == ExitCode.USAGE
+    assert not cluster.tasks
+
+
+def test_each_task_gets_only_the_directory_that_it_names(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    assert cli(*split("--each d=data,src,empty --each n=1,2 count {d} {n}")).code == 0
+    uploads = [list_uploads(cluster, f"t{number}") for number in range(1, 7)]
+    assert uploads == [["data/"], ["data/"], ["src/"], ["src/"], [], []]
 
 
 def test_project_supplies_a_named_directory(cli: CliRunner) -> None:
