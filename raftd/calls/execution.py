@@ -50,6 +50,7 @@ def run_call(ctx: TaskContext) -> bytes:
     """Return the pickled result of the call in the payload. Raises ``AttemptFailed`` with its pickled exception."""
     # Lazy: servers import this module to validate submissions.
     from raftd.calls.pickling.pickles import dump_result
+    from raftd.calls.pickling.shared_tensors import check_copies
     from raftd.calls.reporting.call_logging import begin_call
     from raftd.calls.state.main_program import PROCESS, missing_module
 
@@ -65,6 +66,7 @@ def run_call(ctx: TaskContext) -> bytes:
         try:
             result = invoke(function, *positional, **keywords)
         finally:
+            check_copies()
             if PROCESS.modules.unchecked:
                 PROCESS.check_modules()
         return call_warnings.add_to(dump_result(result))

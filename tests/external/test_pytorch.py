@@ -77,42 +77,64 @@ def test_settings_and_model_state_persist_in_interpreters(cluster: ProcessCluste
 
 
 SHARED_MEMORY = """
-import warnings, pytest, torch
+import pytest, torch
 from raftctl import RaftExecutor
 
 MODEL = torch.nn.Linear(1, 1).share_memory()
 TENSOR = torch.zeros(2).share_memory_()
 
-EXECUTOR = RaftExecutor(1)
+def increment(tensor):
+    tensor.data += 1  # unlike most updates, this leaves no trace in the tensor's version counter
 
-def ignore(*args):
-    pass
+def train(model):
+    model(torch.ones(1)).sum().backward()
+    torch.optim.SGD(model.parameters(), lr=1).step()
 
-def warns(function, *args):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        EXECUTOR.submit(function, *args).result()
-    return any("shared memory" in str(warning.message) for warning in caught)
+def predict(model):
+    return model(torch.ones(1)).item()
 
-# Values in private memory do not warn.
-private = [TENSOR.clone(), torch.nn.Linear(1, 1), torch.eye(2).to_sparse(), torch.empty(1, device="meta")]
-assert not warns(ignore, [*private, torch.nn.LazyLinear(1), torch.ones(1).numpy()])
+def remember(model):
+    global RECEIVED
+    RECEIVED = model
 
-# Shared memory warns as an argument, including views and containers.
-for value in (TENSOR, TENSOR[1:], TENSOR.numpy(), MODEL, MODEL.weight, {"nested": [MODEL]}):
-    assert warns(ignore, value), value
+def run(function, *args, **options):
+    with RaftExecutor(1, **options) as executor:
+        return executor.submit(function, *args).result()
 
-# It warns as a global that the function uses.
-assert warns(lambda: MODEL.training)
+def assert_raises(*args, **options):
+    with pytest.raises(RuntimeError, match="shared memory"):
+        run(*args, **options)
 
-# It warns as an initializer argument.
-with pytest.warns(RuntimeWarning, match="shared memory"):
-    with RaftExecutor(1, initializer=ignore, initargs=(MODEL,)) as executor:
-        executor.submit(ignore).result()
+if __name__ == "__main__":
+    with RaftExecutor(1) as executor:
+        # Calls may read shared memory, convert their copy, return it, and change private tensors.
+        assert executor.submit(predict, MODEL).result() == predict(MODEL)
+        assert executor.submit(lambda model: model.double().bias.item(), MODEL).result() == MODEL.bias.item()
+        assert executor.submit(lambda: torch.ones(1).share_memory_()).result().add_(1).item() == 2
+        executor.submit(increment, TENSOR.clone()).result()
+        executor.submit(len, [torch.eye(2).to_sparse(), torch.empty(1, device="meta")]).result()
+        executor.submit(len, torch.zeros(0).share_memory_()).result()
+        executor.submit(repr, torch.nn.LazyLinear(1)).result()
+
+        for call in (increment, TENSOR), (increment, TENSOR[1:]), (train, MODEL), (increment, MODEL.weight):
+            with pytest.raises(RuntimeError, match="shared memory"):
+                executor.submit(*call).result()
+        with pytest.raises(RuntimeError, match="shared memory"):
+            list(executor.map(increment, [TENSOR] * 100))
+        assert executor.submit(predict, MODEL).result() == predict(MODEL)
+
+        # A global that an earlier call has only read.
+        assert executor.submit(lambda: predict(MODEL)).result() == predict(MODEL)
+        for _ in range(2):
+            with pytest.raises(RuntimeError, match="shared memory"):
+                executor.submit(lambda: train(MODEL)).result()
+
+    assert_raises(lambda: increment(TENSOR))
+    assert_raises(lambda: train(RECEIVED), initializer=remember, initargs=(MODEL,))
 """
 
 
-def test_copying_shared_tensor_warns(cluster: ProcessCluster, tmp_path: Path) -> None:
+def test_write_to_shared_tensor_raises(cluster: ProcessCluster, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(SHARED_MEMORY)
     env = {**cluster.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
     subprocess.run([sys.executable, tmp_path / "program.py"], env=env, check=True)

@@ -17,7 +17,7 @@ import types
 import warnings
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum
 from functools import cache, cached_property, partial
@@ -28,7 +28,7 @@ from weakref import WeakKeyDictionary
 
 from raftd.base.instances import is_instance
 from raftd.calls import cloudpickle, type_hints
-from raftd.calls.pickling import reconstructors
+from raftd.calls.pickling import reconstructors, shared_tensors
 from raftd.calls.pickling.generators import is_generator
 from raftd.calls.pickling.module_index import SCALAR_TYPES, find_in_libraries, find_in_own_modules
 from raftd.environment.setup_status import SETUP
@@ -252,6 +252,7 @@ class Pickler(cloudpickle.ExtensiblePickler):
         },
         copyreg.dispatch_table,
     )
+    checks_shared_tensors: ClassVar = True
 
     def __init__(self, file: Any, buffer_callback: BufferCallback | None = None) -> None:
         if reducers := _extra_reducers.get():
@@ -293,13 +294,15 @@ class Pickler(cloudpickle.ExtensiblePickler):
         if home := _find_shared_home(value):
             return getattr, (sys.modules[home[0]], home[1])
         if hasattr(cls, "__array__") and cls not in self.dispatch_table:
+            if self.checks_shared_tensors and shared_tensors.is_shared(value):
+                return shared_tensors.reduce(value)
             self.warn_if_shared(value)
         if cls.__name__ == "ArrayImpl" and cls.__module__.startswith("jax"):
             return reconstructors.load_jax_array, value.__reduce__()
         return _reduce_lazy_import(value) if cls is LAZY_IMPORT_TYPE else NotImplemented
 
     def warn_if_shared(self, array: Any) -> None:
-        """Warn when copying an array or tensor that a forked process pool would share."""
+        """Warn when copying an array that a forked process pool would share."""
         if warning := shared_memory_warning(array):
             warnings.warn(warning, RuntimeWarning, stacklevel=1)
 
@@ -335,10 +338,6 @@ _MEMMAP_WARNING = (
     "calls get a copy of the memmap {}, so they cannot write to its file\n"
     "try: open the file in the function, or with mode='r' if the calls only read it"
 )
-_TENSOR_WARNING = (
-    "calls get a copy of a PyTorch tensor or model in shared memory, so their updates to it are lost\n"
-    "try: return the updates; or pass tensor.clone() or copy.deepcopy(model) if the calls only read it"
-)
 _ARRAY_WARNING = (
     "calls get a copy of a NumPy array in shared memory, so they cannot write to the original\n"
     "try: return the updates; or set array.flags.writeable = False if the calls only read it"
@@ -346,17 +345,16 @@ _ARRAY_WARNING = (
 
 
 def shared_memory_warning(value: Any) -> str:
-    """Return the warning for copying a tensor or writable array that is backed by shared memory; otherwise empty."""
-    if is_instance(value, "torch", "Tensor"):
-        with suppress(RuntimeError, ValueError):  # sparse and uninitialized tensors have no storage
-            return _TENSOR_WARNING if value.is_cpu and value.is_shared() else ""  # always true for CUDA
-    elif is_instance(value, "numpy", "ndarray") and value.flags.writeable:
+    """Return the warning for copying a writable array that is backed by shared memory; otherwise empty."""
+    if is_instance(value, "numpy", "ndarray") and value.flags.writeable:
         if is_instance(value, "numpy", "memmap"):
             return _MEMMAP_WARNING.format(value.filename) if value.mode in ("r+", "w+") else ""
         owner = value.base.obj if isinstance(value.base, memoryview) else value.base
         # SharedMemory is an mmap, and multiprocessing.Array keeps its memory in `_wrapper`.
         is_shared = is_instance(owner, "mmap", "mmap") or hasattr(owner, "_wrapper")
-        return _ARRAY_WARNING if is_shared else shared_memory_warning(owner)
+        return (
+            _ARRAY_WARNING if is_shared or shared_tensors.is_shared(owner) else shared_memory_warning(owner)
+        )
     return ""
 
 
@@ -408,6 +406,8 @@ class CallPickler(Pickler):
 
 class _ResultPickler(Pickler):
     """Pickles results for the submitter whose ``__main__`` this interpreter mirrors."""
+
+    checks_shared_tensors: ClassVar = False
 
     def reducer_override(self, value: Any) -> Any:
         """Refer to the submitter's own definitions by name, so that it gets instances of its classes."""

@@ -1,0 +1,71 @@
+"""Detects writes to the copies of PyTorch tensors in shared memory, which a process pool's caller would have seen.
+
+Tensors cannot be read-only, and updates through ``.data`` or NumPy bypass their version counter. So we compare digests.
+"""
+
+from __future__ import annotations
+
+import pickle
+import weakref
+from collections import deque
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from raftd.base.digests import digest_of
+from raftd.base.instances import is_instance
+from raftd.tasks.pickled_names import pickled
+
+
+class _Copy(NamedTuple):
+    """A received tensor. It has the original storage, because ``model.half()`` replaces that without a write."""
+
+    tensor: weakref.ref[Any]
+    storage: Any
+    digest: str
+
+
+_copies: deque[_Copy] = deque()
+
+
+def is_shared(value: Any) -> bool:
+    """Return whether this is a tensor in shared memory."""
+    if is_instance(value, "torch", "Tensor"):
+        with suppress(RuntimeError, ValueError):  # sparse and uninitialized tensors have no storage
+            return bool(value.is_cpu and value.is_shared())  # always true for CUDA
+    return False
+
+
+def reduce(tensor: Any) -> tuple[Any, ...]:
+    """Pickle a shared tensor so that `check_copies` covers its copy."""
+    factory, args = tensor.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    return factory, args, True, None, None, watch_tensor
+
+
+@pickled
+def watch_tensor(tensor: Any, _state: object) -> None:
+    """Record the contents of a tensor that has just been unpickled."""
+    storage = tensor.untyped_storage()
+    _copies.append(_Copy(weakref.ref(tensor), storage, _hash_storage(storage)))
+
+
+def check_copies() -> None:
+    """Raise RuntimeError if a copy has changed since the last check. Stop watching those that are no longer used."""
+    has_changed = False
+    for _ in range(len(_copies)):
+        copy = _copies.popleft()
+        digest = _hash_storage(copy.storage)
+        has_changed |= digest != copy.digest
+        if copy.tensor() is not None:
+            _copies.append(copy._replace(digest=digest))
+    if has_changed:
+        raise RuntimeError(
+            "the call changed its copy of a PyTorch tensor or model in shared memory, so the update is lost\n"
+            "try: pass tensor.clone() or copy.deepcopy(model), and return the updates"
+        )
+
+
+def _hash_storage(storage: Any) -> str:
+    import ctypes  # lazy: slow to import
+
+    buffer = (ctypes.c_char * storage.nbytes()).from_address(storage.data_ptr())
+    return digest_of(memoryview(buffer).cast("B"))
