@@ -107,6 +107,8 @@ def test_unshared_name_raises_and_says_what_to_share(run: Runner) -> None:
             for line in "cat in/a", "find in", "rm -r in":
                 assert "'in'" in error_of(client.call(shell, f"touch lost; {line}"))
             assert "../x" in error_of(client.call(write, "../x"))
+            for name in "../x", "../../x":
+                assert repr(name) in error_of(client.call(shell, f"touch lost {name}"))
             everything = client.with_options(share=".")
             assert 'share="."' not in error_of(everything.call(read, ".env"))
             assert "--into" in error_of(everything.call(write, ".profile"))

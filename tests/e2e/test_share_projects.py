@@ -55,6 +55,7 @@ with RaftExecutor(project=project) as executor:
 with RaftExecutor(project=project, share="data") as executor:
     executor.submit(shutil.copy, "data/table", "notes").result()
     assert read(project / "notes") == "ignored"
+    assert isinstance(executor.submit(os.system, "touch ../lost").exception(), DirectoryError)
 
 with RaftExecutor(project=project, cwd="private") as executor:
     executor.submit(lambda: Path("notes").write_text("discarded")).result()

@@ -15,7 +15,7 @@ from raftctl.calls.sharing.directory import SharedDirectory
 from raftctl.calls.sharing.selection import Level, is_omitted
 from raftctl.client.blobs.spooled import SpooledBlob
 from raftd.calls.sharing.changes import Report
-from raftd.calls.sharing.entries import Kind
+from raftd.calls.sharing.entries import Kind, name_below
 from raftd.errors.futures import UnsharedFile
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
@@ -28,8 +28,14 @@ def describe_misuse(directory: SharedDirectory, report: Report) -> UnsharedFile:
     """Return the error for a discarded attempt. This can block."""
     shared = directory.shared
     if not report.unshared:
+        path = os.fsdecode(report.outside)
+        problem = (
+            f"passed the absolute path {path!r} to a program, but its node has only a copy"
+            if name_below(directory.root, path) is not None
+            else f"used {path!r}, which is outside its copy"
+        )
         return UnsharedFile(
-            f"a call used {os.fsdecode(report.outside)!r}, which does not lead into its copy of {directory.root}",
+            f"a call {problem} of {directory.root}",
             "a relative path inside that directory, or shared storage",
         )
     names = [os.fsdecode(name) for name in report.unshared]

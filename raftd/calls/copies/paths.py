@@ -126,6 +126,15 @@ class CallPaths:
         is_search = operation in ("stat", "access", "listdir", "scandir")
         return path.startswith(f"{self._tree.root}/") or (path.startswith(self._outer_dir) and not is_search)
 
+    def find_stray_file(self) -> str:
+        """Return the relative path of something that a program or native code has created above the copy, or ""."""
+        parent, own_name = os.path.split(self._tree.root)
+        while f"{parent}/".startswith(self._outer_dir):
+            if names := set(posix.listdir(parent)) - {own_name}:
+                return os.path.relpath(f"{parent}/{min(names)}", self._tree.root)
+            parent, own_name = os.path.split(parent)
+        return ""
+
     def _check_stubs(self, name: str, operation: str) -> None:
         stubs = self._tree.stubs
         used = stubs.group_above(name)

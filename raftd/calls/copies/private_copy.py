@@ -147,10 +147,11 @@ class PrivateCopy:
             tree.poll()
             names = self.paths.unshared | tree.listed | tree.stubs.find_followed()
             names |= self.journal.find_damaged_stubs()
-        if not (names or self.paths.outside):
+        outside = self.paths.outside or self.paths.find_stray_file()
+        if not (names or outside):
             return None
         unshared = tuple(map(os.fsencode, sorted(names)[:MAX_REPORTED_NAMES]))
-        return Report(unshared=unshared, outside=os.fsencode(self.paths.outside))
+        return Report(unshared=unshared, outside=os.fsencode(outside))
 
     def collect(self, task_id: str, scratch_dir: Path, store: Callable[[Path], BlobRef]) -> Report | None:
         """Return the attempt's changes, if any, after `find_misuse`. `store` receives the archive of its files."""

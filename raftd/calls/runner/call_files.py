@@ -22,7 +22,7 @@ from raftd.files.change_tracking import TRACKERS
 from raftd.slot.attempt.launch import Launch
 from raftd.slot.patches.shared_memory import make_tracked_directory
 from raftd.slot.protocol.frames import RunRequest
-from raftd.slot.python.runner import Workspace
+from raftd.slot.python.runner import COPY_DIRECTORY, Workspace
 from raftd.spec.attempt_stats import STORING
 from raftd.spec.records import BlobRef
 from raftd.tasks.context import AttemptCancelled, AttemptFailed, TaskContext
@@ -71,12 +71,13 @@ class CallFiles:
 
     def _create_copy(self) -> PrivateCopy:
         tmp_dir = self._workspace.tmp_dir.resolve()
-        # The extra levels catch paths such as `Path(__file__).parent.parent / "data"`.
-        root = self._workspace.project_dir or tmp_dir / "copy" / "outside" / "directory"
+        root = tmp_dir / COPY_DIRECTORY
         root.mkdir(parents=True, exist_ok=True)
         real_root = os.path.realpath(root)
         stubs = Stubs(real_root, f"{tmp_dir}/stubs", lambda: make_tracked_directory(tmp_dir))
-        return PrivateCopy(real_root, f"{tmp_dir}/copy/", stubs, _list_installation(tmp_dir))
+        return PrivateCopy(
+            real_root, f"{tmp_dir}/{COPY_DIRECTORY.parts[0]}/", stubs, _list_installation(tmp_dir)
+        )
 
     def watch(self, launch: Launch, runtime: RuntimeEnv, *, is_temporary: bool) -> None:
         """Note the state of the attempt's code, which is in place. `is_temporary` describes its working directory."""

@@ -30,7 +30,7 @@ from raftd.slot.protocol.channel import Channel
 from raftd.slot.protocol.frames import Frame, RunRequest
 from raftd.slot.protocol.owners import InterpreterOwner, interpreter_owner
 from raftd.slot.python.interpreter import Interpreter, main, serve
-from raftd.slot.python.runner import load_runner
+from raftd.slot.python.runner import COPY_DIRECTORY, load_runner
 from raftd.slot.system import fds, lease_clock, oom_score, syscalls
 from raftd.slot.system.children import ChildReaper
 from raftd.slot.system.conventions import HASH_SEED
@@ -254,7 +254,8 @@ class InterpreterPool:
     def _spawn_command(self, launch: Launch, tmp_dir: Path, stack: ExitStack) -> Sequence[str] | None:
         """Return the command prefix for spawning an interpreter, or None if a fork will do."""
         if PROJECT in launch.request.files:
-            directory = tmp_dir / "project"
+            directory = tmp_dir / COPY_DIRECTORY
+            directory.parent.mkdir(parents=True)
             launch.context.files._write_to(directory)
             variables = self._programs.enter_project(launch, directory, stack)
             modules = variables["PYTHONPATH"].split(os.pathsep)

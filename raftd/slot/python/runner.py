@@ -39,6 +39,12 @@ from raftd.tasks.context import (
 )
 from raftd.tasks.kind_traits import traits_of
 
+COPY_DIRECTORY = Path("copy/outside/directory")
+"""Where a project or a private copy is, in an interpreter's temporary directory.
+
+Its parents are otherwise empty, which exposes paths such as ``Path(__file__).parent.parent / "data"``.
+"""
+
 MAX_CHILDREN = 500
 """An interpreter with more children than this is recycled after the attempt.
 
