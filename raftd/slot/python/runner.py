@@ -39,7 +39,7 @@ from raftd.tasks.context import (
 )
 from raftd.tasks.kind_traits import traits_of
 
-COPY_DIRECTORY = Path("copy/outside/directory")
+COPY_DIRECTORY = Path("copy") / "outside" / "project"
 """Where a project or a private copy is, in an interpreter's temporary directory.
 
 Its parents are otherwise empty, which exposes paths such as ``Path(__file__).parent.parent / "data"``.
