@@ -24,7 +24,7 @@ from raftd import errors
 from raftd.base import locations
 from raftd.base.digests import digest_of
 from raftd.calls import coroutines, execution, type_hints
-from raftd.calls.pickling import pickles, reconstructors, variable_pickles
+from raftd.calls.pickling import pickles, reconstructors, shared_tensors, variable_pickles
 from raftd.calls.reporting import call_warnings
 from raftd.calls.state import main_program
 from raftd.calls.wrappers import chunks, dask_values, memmaps
@@ -38,6 +38,7 @@ UNSAMPLED_RECONSTRUCTORS = (
     reconstructors.find_sentinel,
     reconstructors.keep_generator,
     reconstructors.load_jax_array,
+    shared_tensors.watch_tensor,
     variable_pickles.NotSent,
     main_program.set_max_tasks_per_child,
     type_hints.annotate,

@@ -3,6 +3,7 @@
 The expected values are those that ``generate/samples.py`` recorded for each release.
 """
 
+import io
 import pickle
 import re
 from pathlib import Path
@@ -12,21 +13,26 @@ import pytest
 
 import raftctl
 from raftctl.calls.serialization import pickling
+from raftctl.client.checkpoints.manifest import read_manifest
 from raftd import errors
 from raftd.base.formats import version_key
 from raftd.calls.pickling.pickles import dump_result
 from raftd.calls.reporting import call_output, call_warnings
-from raftd.environment import stored_env
+from raftd.calls.sharing import changes, layers
+from raftd.environment import cipher, stored_env
 from raftd.security import attempt_tokens
 from raftd.spec.attempt_ids import format_attempt_id, parse_attempt_id
 from raftd.tasks.pickled_names import STORED_NAMES
 from tests.compatibility.calls import compute_fingerprints, run_call, run_submitter
-from tests.compatibility.generate.samples import write_samples
+from tests.compatibility.generate import samples
 from tests.compatibility.releases import LATEST, RELEASES, Release, release_fixture
 
-release = release_fixture(write_samples, level=pytest.mark.ci)
+release = release_fixture(samples.write_samples, level=pytest.mark.ci)
 
-ADDED_NAMES = {f"raftd.tasks.main_program:{name}" for name in ("NotSent", "find_sentinel", "keep_generator")}
+ADDED_NAMES = {
+    *(f"raftd.tasks.main_program:{name}" for name in ("NotSent", "find_sentinel", "keep_generator")),
+    "raftd.tasks.memmaps:watch_tensor",
+}
 """The pickled names that the latest release lacks. Its nodes cannot load them, so only a new edition may send them."""
 
 
@@ -134,6 +140,33 @@ def test_released_attempt_id_is_unchanged(release: Release) -> None:
     attempt_id = release.load("messages")["attempt_id"]
     assert format_attempt_id(cluster_id=0xC1, task_id=17, attempt=2) == attempt_id
     assert parse_attempt_id(attempt_id, cluster_id=0xC1) == ("t17", 2)
+
+
+@since("2.0.0")
+def test_released_layer_is_readable(release: Release) -> None:
+    layer = io.BytesIO(bytes.fromhex(release.load("messages")["layer"]))
+    reader = layers.LayerReader(layer, samples.KEY, version=3)
+    assert reader.read_index() == samples.LAYER_INDEX
+    assert b"".join(reader.read(0, len(samples.CONTENTS))) == samples.CONTENTS
+
+
+@since("2.0.0")
+def test_released_checkpoint_manifest_is_readable(release: Release) -> None:
+    checkpoint = io.BytesIO(bytes.fromhex(release.load("messages")["checkpoint"]))
+    assert read_manifest(checkpoint) == samples.MANIFEST
+
+
+@since("2.0.0")
+def test_released_large_variable_is_decrypted(release: Release, tmp_path: Path) -> None:
+    (tmp_path / "blob").write_bytes(bytes.fromhex(release.load("messages")["variable"]))
+    with cipher.open_blob(io.FileIO(tmp_path / "blob"), samples.KEY) as file:
+        assert file.read() == samples.CONTENTS
+
+
+@since("2.0.0")
+def test_released_result_has_its_changes(release: Release) -> None:
+    result = bytes.fromhex(release.load("messages")["result"])
+    assert changes.split_report(result) == (samples.CONTENTS, samples.CHANGES)
 
 
 def test_released_attempt_token_is_verified(release: Release) -> None:

@@ -28,7 +28,9 @@ STRUCTS = r"""
     rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile
     storage.wal:LogEnd environment.runtime_env:(MainProgram|Setup|RuntimeEnv)
     stored_env:_VersionHeader dask_values:StoredValue
-    environment.snapshot:Patch
+    environment.snapshot:\w+ environment.runtime_env:SharedRoot
+    sharing.changes:(Change|Report) sharing.entries:Entry sharing.layers:Record
+    checkpoints.manifest:(Entry|Part|Manifest) files.offsets:Descriptor spec.file_layout:\w+
     spec.checkpoints:(CheckpointContext|ResumePoint) environment.projects:(ImportHints|ProjectOptions)
     install.bundle:Manifest
 """
@@ -36,6 +38,7 @@ ENUMS = r"""
     replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
     monitoring.raft_events:RaftEventKind rpc.permissions:AccessRole :ExplanationCode :ReasonCode
     reads.health:(Code|Severity) :ExitCode
+    spec.editions:Edition sharing.entries:Kind checkpoints.manifest:Kind
 """
 CONSTANTS = r"""
     storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL) (?<!channel):_?MAGIC :MARK
@@ -64,6 +67,13 @@ CONSTANTS = r"""
     stored_calls:(STAMP_PREFIX|SENT_ON_USE) state.unsent_state:LOST
     render.bundle:ROOT_NAME render.tile:HEADER
     transport.channels:(CLUSTER|FROM_NAME|FROM_STORE|TO_STORE)
+    sharing.(changes|layers):_LENGTH_BYTES sharing.changes:_MARK sharing.entries:RESERVED_PREFIX
+    copies.journal:_(SAVED_STATE|SavedState) spec.file_names:LAYER_PREFIX environment.snapshot:(Link|Place)
+    checkpoints.manifest:_FOOTER spec.checkpoints:(BASELINE_FILE|RESTORED_MARKER|SEEK_REQUEST_FILE)
+    files.offsets:_SUCCESS_MARKER files.undeclared_files:FileState
+    spec.file_layout:(_STAT|PATH_ID_BYTES) files.packing:INPUT_DIGEST_HEADER files.names:UNPACKED_INPUTS
+    attempt.outputs:MARKER_SUFFIX spec.attempt_stats:BUILDING spec.task_variables:ATTEMPT_TOKEN_PREFIX
+    views.data:RESULT_COLUMNS
 """
 KEYS = r"""
     raftd.(storage|backup|monitoring|services.audit|wire.backup_archive).*
@@ -72,7 +82,7 @@ KEYS = r"""
 """
 STRINGS = r"""
     ^label.* ^text.(RAFT(D|CTL)_[A-Z_]+|raftd[-_](?!stacks)[a-z_-]+) ^text.[^*\s]+\.(lock|wal|pack|index|tmp)
-    ^path.(?!cpu|memory|proc|sys|formats|page|index|style|\.\{|\{\}\{|\.claim|bundle\.|google|pythonpath|trial).*
+    ^path.(?!cpu|memory|proc|sys|formats|page|index|style|\.\{|\{\}\{|\.claim|bundle\.|google|pythonpath|trial|\.git|commondir|info/|pyproject|changes\.|matches|copy|outside|project).*
     ^text.\{\}/(bin|packs) ^text.spool-\{\} ^text.raftd\.audit
 """
 
