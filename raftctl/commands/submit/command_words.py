@@ -16,7 +16,7 @@ _TOKEN = rf"(?s)#[^\n]*|(?P<word>(?:{QUOTED}|\{{[^\s{{}}][^{{}};]*\}}|[^\s;&|<>(
 
 _SEPARATORS = ";&|(`\n"
 
-_SETUP_COMMANDS = ("set", "cd", "export", "source", ".", "module", "conda")
+_SETUP_COMMAND = r"(set|cd|export|source|\.|module|(conda|mamba|micromamba) activate)( |$)"
 
 _APPENDERS = ("tee -a ", "tee --append ")
 
@@ -67,11 +67,15 @@ def list_first_command(args: Sequence[str]) -> list[Word]:
         if word.is_program and command:
             is_shell = os.path.basename(command[0].text) in SHELLS
             is_wrapper = is_shell and re.fullmatch(r"-[a-z]*c", command[-1].text)
-            if command[0].text not in _SETUP_COMMANDS and not is_wrapper:
+            if not _is_setup(command) and not is_wrapper:
                 break
             command = []
         command.append(word)
-    return [] if command and command[0].text in _SETUP_COMMANDS else command
+    return [] if _is_setup(command) else command
+
+
+def _is_setup(command: Sequence[Word]) -> bool:
+    return bool(re.match(_SETUP_COMMAND, " ".join(word.text for word in command[:2])))
 
 
 def iter_words(args: Sequence[str]) -> Iterator[Word]:

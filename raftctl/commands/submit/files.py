@@ -87,9 +87,10 @@ async def attach_files(
         _check_redirects(submission, directory)
         if not directory:
             list_project = partial(_list_project, local.project, project_options)
-            names |= find_named_files(options, submission, names, list_project)
+            named = find_named_files(options, submission, names, list_project)
             if local.project is None:  # a project has its own note about omitted directories
-                names |= find_named_directories(options, submission, names)
+                named |= find_named_directories(options, submission, names)
+            names |= named
             check_input_limits({*uploads, *names}, get_array(submission))
             words = (word.text for command in iter_commands(submission) for word in command.words)
             inputs = _as_input(local.project, project_options) | names

@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path
 
+from raftctl.base.failures import format_os_error
 from raftctl.base.git_ignore import GitIgnore
 from raftctl.base.text import sanitize
 from raftctl.cli.options import GlobalOptions
@@ -23,16 +24,16 @@ from raftd.files.trees import iter_files
 from raftd.spec.file_names import name_for_index, without_index
 
 MAX_DIRECTORY_MIB = 100
-"""A larger directory needs ``--in``, because a word such as ``train`` may only happen to be its name."""
+"""A larger directory needs ``--in``, because an argument such as ``train`` may only happen to be its name."""
 
-_IGNORING_PROGRAMS = ("echo", "mkdir", "rm", "rmdir")
+_NAME_ONLY_PROGRAMS = ("echo", "mkdir", "rm", "rmdir")
 """They name a directory without needing its contents."""
 
-_SCRATCH_OPTION = r"-[\w-]*(log|cache|te?mp|scratch)"
+_SCRATCH_OPTION = r"-([\w-]*[-_])?(log|logging|cache|te?mp|scratch)([-_]?dir)?(=|$)"
 """Matches an option such as ``--logdir``, whose directory is usually neither an input nor a result."""
 
-_HARMLESS_NAMES = frozenset(("__pycache__", ".gitignore", ".gitkeep", ".DS_Store"))
-"""They are hidden or git-ignored, but hold no secrets."""
+_GENERATED_NAMES = frozenset(("__pycache__", ".gitignore", ".gitkeep", ".DS_Store"))
+"""They are hidden or git-ignored, but so common that they must not keep a directory from being uploaded."""
 
 
 def find_named_directories(
@@ -73,7 +74,7 @@ def _iter_missing(submission: Submission, inputs: Collection[str]) -> Iterator[t
     Only the first command counts, as it may create what later ones name.
     """
     program, *words = command = list_first_command(submission.args) or [Word("")]
-    if program.text in _IGNORING_PROGRAMS or submission.inputs or TASK_DIR in inputs:
+    if program.text in _NAME_ONLY_PROGRAMS or submission.inputs or TASK_DIR in inputs:
         return
     paths = [word._replace(text=word.text.partition("=")[2] or word.text).path for word in words]
     scratch_flags = [
@@ -81,15 +82,15 @@ def _iter_missing(submission: Submission, inputs: Collection[str]) -> Iterator[t
         for previous, word in zip(command, words, strict=False)
     ]
     # If some of a directory's files are inputs, the user has chosen them.
-    handled = {str(parent) for name in inputs for parent in Path(name, "file").parents} | {os.curdir}
+    skipped = {str(parent) for name in inputs for parent in Path(name, "file").parents} | {os.curdir}
     has_entries = cache(_has_entries)
     for index, _, outputs in iter_commands(submission):
         for text, is_scratch in zip(fill_words(paths, submission, index), scratch_flags, strict=True):
             name = os.path.normpath(text)
-            if name in handled or is_renamed(name) or not has_entries(name) or is_supplied(name, inputs):
+            if name in skipped or is_renamed(name) or not has_entries(name) or is_supplied(name, inputs):
                 continue
             if index is None:
-                handled.add(name)
+                skipped.add(name)
             if not any(_may_match_below(pattern, name) for pattern in outputs):
                 yield index, name, is_scratch
 
@@ -99,12 +100,17 @@ def _find_obstacle(directory: str, get_ignore: Callable[[], GitIgnore]) -> str:
     if problem := describe_private(directory, get_ignore):
         return problem
     size_bytes = 0
-    for name, path in iter_files(Path(directory), f"{directory}/"):
-        if _HARMLESS_NAMES.isdisjoint(name.split("/")) and describe_private(name, get_ignore):
-            return f"{name} is hidden, git-ignored or outside this directory"
-        size_bytes += path.stat().st_size
-        if size_bytes > MAX_DIRECTORY_MIB << 20:
-            return f"it holds over {MAX_DIRECTORY_MIB} MiB"
+    try:
+        for name, path in iter_files(Path(directory), f"{directory}/"):
+            if _GENERATED_NAMES.isdisjoint(name.split("/")) and describe_private(name, get_ignore):
+                return f"{name} is hidden, git-ignored or outside this directory"
+            if not os.access(path, os.R_OK):
+                return f"{name} is unreadable"
+            size_bytes += path.stat().st_size
+            if size_bytes > MAX_DIRECTORY_MIB << 20:
+                return f"it holds over {MAX_DIRECTORY_MIB} MiB"
+    except OSError as error:
+        return format_os_error(error)
     return ""
 
 

@@ -5,6 +5,7 @@ The client is remote, so tasks run in private directories. No program really run
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import shlex
@@ -20,6 +21,7 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import is_upload
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support.read_errors import fail_stat
 
 _FILES = (
     "work/a.txt", "work/b.txt", "work/c d.csv", "work/run.sh", "work/sort", "work/.env", "work/out.log",
@@ -106,7 +108,8 @@ def list_uploads(cluster: ThreadedCluster, task_id: str = "t1") -> list[str]:
         ("--out n 'tar xf TOP/data.tar && tool data > n'", []),
         ("--out n --in data/x.csv tool data", ["data/x.csv"]),
         ("--out n --in . tool data", ["./"]),
-        ("--out n tool --root=data data/x.csv", ["data/x.csv"]),
+        ("--out n tool --root=data data/x.csv", ["data/", "data/x.csv"]),
+        ("conda run -n ml tool data", ["data/"]),
         ("--out n tool empty", []),
         ("--out 'data/*.png' tool -o data", []),
         ("--out '**/*.png' tool -o data/", []),
@@ -138,6 +141,7 @@ def test_named_files_are_uploaded(
         ("--out '*' ./run.sh", ["--in run.sh"]),
         ("--out n 'find runs -type f | wc -l > n'", ["runs/1.log", "--in runs", "--out runs"]),
         ("--out '*.png' plot --settings=./conf/", ["conf/.key", "--in conf"]),
+        ("--out n tool --catalog conf", ["--in conf"]),
         ("--each d=data,conf --out {d}.n count {d}", ["--in conf"]),
         ("--in TOP/ref/g.fa cat TOP/ref/g.fa", ["try: g.fa"]),
         ("--in TOP/ref/g.fa --env REF=TOP/ref/g.fa tool", ["try: g.fa"]),
@@ -192,6 +196,14 @@ def test_private_directory_may_be_where_the_program_writes(
     result = cli(*split(line))
     assert result.code == 0
     assert "--in runs" in result.err
+    assert list_uploads(cluster) == []
+
+
+def test_unreadable_directory_does_not_stop_the_command(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail_stat(monkeypatch, "lib/m.py", errno.EACCES)
+    assert cli(*split("train --logdir src")).code == 0
     assert list_uploads(cluster) == []
 
 
