@@ -31,7 +31,7 @@ release = release_fixture(samples.write_samples, level=pytest.mark.ci)
 
 ADDED_NAMES = {
     *(f"raftd.tasks.main_program:{name}" for name in ("NotSent", "find_sentinel", "keep_generator")),
-    "raftd.tasks.memmaps:watch_tensor",
+    "raftd.tasks.shared_tensors:watch_tensor",
 }
 """The pickled names that the latest release lacks. Its nodes cannot load them, so only a new edition may send them."""
 

@@ -97,6 +97,13 @@ def remember(model):
     global RECEIVED
     RECEIVED = model
 
+def remember_view(tensor):
+    remember(tensor.detach())
+
+class Tagged(torch.Tensor):
+    def __reduce_ex__(self, protocol):
+        return torch.Tensor.as_subclass, (self.as_subclass(torch.Tensor), Tagged), (False, None, {})
+
 def run(function, *args, **options):
     with RaftExecutor(1, **options) as executor:
         return executor.submit(function, *args).result()
@@ -129,8 +136,12 @@ if __name__ == "__main__":
             with pytest.raises(RuntimeError, match="shared memory"):
                 executor.submit(lambda: train(MODEL)).result()
 
-    assert_raises(lambda: increment(TENSOR))
     assert_raises(lambda: train(RECEIVED), initializer=remember, initargs=(MODEL,))
+    assert_raises(increment, TENSOR.as_subclass(Tagged))
+    with RaftExecutor(1, initializer=remember_view, initargs=(TENSOR,)) as executor:
+        assert executor.submit(lambda: len(RECEIVED)).result() == 2
+        with pytest.raises(RuntimeError, match="shared memory"):
+            executor.submit(lambda: increment(RECEIVED)).result()
 """
 
 

@@ -295,7 +295,7 @@ class Pickler(cloudpickle.ExtensiblePickler):
             return getattr, (sys.modules[home[0]], home[1])
         if hasattr(cls, "__array__") and cls not in self.dispatch_table:
             if self.checks_shared_tensors and shared_tensors.is_shared(value):
-                return shared_tensors.reduce(value)
+                return shared_tensors.reduce_tensor(value)
             self.warn_if_shared(value)
         if cls.__name__ == "ArrayImpl" and cls.__module__.startswith("jax"):
             return reconstructors.load_jax_array, value.__reduce__()

@@ -9,22 +9,14 @@ import pickle
 import weakref
 from collections import deque
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from raftd.base.digests import digest_of
 from raftd.base.instances import is_instance
 from raftd.tasks.pickled_names import pickled
 
-
-class _Copy(NamedTuple):
-    """A received tensor. It has the original storage, because ``model.half()`` replaces that without a write."""
-
-    tensor: weakref.ref[Any]
-    storage: Any
-    digest: str
-
-
-_copies: deque[_Copy] = deque()
+_copies: deque[tuple[Any, str]] = deque()
+"""The storage of each received tensor, and its digest. Views and NumPy arrays can outlive the tensor itself."""
 
 
 def is_shared(value: Any) -> bool:
@@ -35,32 +27,35 @@ def is_shared(value: Any) -> bool:
     return False
 
 
-def reduce(tensor: Any) -> tuple[Any, ...]:
+def reduce_tensor(tensor: Any) -> tuple[Any, ...]:
     """Pickle a shared tensor so that `check_copies` covers its copy."""
-    factory, args = tensor.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-    return factory, args, True, None, None, watch_tensor
+    reduced: tuple[Any, ...] = tensor.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    # A subclass that has its own state pickles a plain tensor too.
+    return (*reduced, True, None, None, watch_tensor) if len(reduced) == 2 else reduced
 
 
 @pickled
 def watch_tensor(tensor: Any, _state: object) -> None:
     """Record the contents of a tensor that has just been unpickled."""
     storage = tensor.untyped_storage()
-    _copies.append(_Copy(weakref.ref(tensor), storage, _hash_storage(storage)))
+    _copies.append((storage, _hash_storage(storage)))
 
 
 def check_copies() -> None:
     """Raise RuntimeError if a copy has changed since the last check. Stop watching those that are no longer used."""
     has_changed = False
     for _ in range(len(_copies)):
-        copy = _copies.popleft()
-        digest = _hash_storage(copy.storage)
-        has_changed |= digest != copy.digest
-        if copy.tensor() is not None:
-            _copies.append(copy._replace(digest=digest))
+        storage, old_digest = _copies.popleft()
+        digest = _hash_storage(storage)
+        has_changed |= digest != old_digest
+        reference = weakref.ref(storage)
+        del storage  # PyTorch keeps this object alive for as long as a tensor uses it
+        if (storage := reference()) is not None:
+            _copies.append((storage, digest))
     if has_changed:
         raise RuntimeError(
             "the call changed its copy of a PyTorch tensor or model in shared memory, so the update is lost\n"
-            "try: pass tensor.clone() or copy.deepcopy(model), and return the updates"
+            "try: pass tensor.clone() or copy.deepcopy(model), also for a DataLoader's batch, and return the updates"
         )
 
 
