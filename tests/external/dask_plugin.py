@@ -3,6 +3,7 @@
 import json
 import zlib
 from collections.abc import Generator, Iterator
+from concurrent.futures import BrokenExecutor
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +51,21 @@ def _starts_own_cluster(item: pytest.Item) -> bool:
     return "distributed" in item.nodeid or "test_diagnostics" in item.nodeid
 
 
+class RenewingScheduler:
+    """Replaces its executor once a graph has broken it by using an unshared file, so that only that test fails."""
+
+    def __init__(self) -> None:
+        self.executor = RaftExecutor()
+
+    def __call__(self, graph: Any, keys: Any, **options: Any) -> Any:
+        try:
+            return self.executor(graph, keys, **options)
+        except BrokenExecutor:
+            self.executor.shutdown()
+            self.executor = RaftExecutor()
+            raise
+
+
 @pytest.fixture(scope="session")
 def cluster_scheduler(pytestconfig: pytest.Config) -> Iterator[Any]:
     if pytestconfig.option.distributed:
@@ -58,8 +74,9 @@ def cluster_scheduler(pytestconfig: pytest.Config) -> Iterator[Any]:
         with distributed.Client(pytestconfig.option.distributed) as client:
             yield client.get
     else:
-        with RaftExecutor() as executor:
-            yield executor
+        scheduler = RenewingScheduler()
+        yield scheduler
+        scheduler.executor.shutdown()
 
 
 @pytest.fixture(autouse=True)
