@@ -19,6 +19,7 @@ from raftd.spec.editions import Edition
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.support import EFFORT
+from tests.verification.sim.executor import SlotProcess
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.scenario import Scenario
 
@@ -27,7 +28,10 @@ GIB = 1024**3
 
 
 def kept(owner: str) -> TaskSpec:
-    return TaskSpec("sleep", ("10",), owner=owner, outputs=("out",), edition=Edition.V2, keep_result=True)
+    """Return a task that runs long enough to store its output, and retries after an injected error."""
+    return TaskSpec(
+        "sleep", ("1000",), owner=owner, outputs=("out",), edition=Edition.V2, keep_result=True, retries=9
+    )
 
 
 def submission(request_id: str, owner: str) -> Submit:
@@ -135,4 +139,6 @@ def test_low_space_evicts_collected_work_and_holds_one_owner(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(low_space, "MIN_BYTES", 1)
+    # With distinct files of one size, the owner with more tasks has more data.
+    monkeypatch.setattr(SlotProcess, "_file_name", lambda _, request: f"large{request.token}-0")
     MemberLowOnSpace(seed).run().check()

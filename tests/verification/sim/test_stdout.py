@@ -3,6 +3,7 @@
 import pytest
 
 from raftd.blobs.ref import compute_ref
+from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from raftd.spec.editions import Edition
 from tests.support import EFFORT
@@ -23,6 +24,9 @@ class LeaderCrashes(Scenario):
         for machine in self.machines:
             machine.supervisor.blobs = 1.0
         first = await self.submit(TaskSpec("sleep", ("300",), edition=Edition.V2, retries=9), TASK_COUNT)
+        # A stdout's size follows the parity of its token, which would otherwise tend to match that of the id.
+        skipped = first + TASK_COUNT // 2
+        await self.propose(Cancel(skipped))
         for _ in range(2):
             await sleep(1)
             machine = (await self.leader()).machine
@@ -30,7 +34,8 @@ class LeaderCrashes(Scenario):
             await sleep(1)
             machine.start()
 
-        tasks = await self.wait_until_finished(range(first, first + TASK_COUNT), timeout_s=120)
+        task_ids = [task_id for task_id in range(first, first + TASK_COUNT) if task_id != skipped]
+        tasks = await self.wait_until_finished(task_ids, timeout_s=120)
         leader, sizes = await self.leader(), set()
         for task in tasks:
             assert task.state is TaskState.SUCCEEDED
