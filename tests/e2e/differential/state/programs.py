@@ -160,7 +160,7 @@ def _create(group, directory):
     if target == "cluster":
         import raftctl
         return raftctl.RaftExecutor(initializer=initializer) if group == "executor" else raftctl.Client()
-    if target == "loky":
+    if target.startswith("loky"):
         from joblib.externals.loky import ProcessPoolExecutor
         return ProcessPoolExecutor(1, initializer=os.chdir, initargs=[os.path.abspath(directory)])
     context = multiprocessing.get_context("spawn" if target == "spawn" else "fork")
@@ -168,9 +168,16 @@ def _create(group, directory):
 def _call(api, function):
     target, directory = sys.argv[1], api.partition("enqueue ")[2]
     group = api if target == "cluster" or api.startswith(("executor", "enqueue")) else "shared"
-    if target == "current" or _pools.pop("is_changed", False):
+    sys.call_count = getattr(sys, "call_count", 0) + 1
+    if target in ("current", f"fork {sys.call_count}", f"loky {sys.call_count}") or _pools.pop("is_changed", False):
         for name in _pools.keys() - {"initializer"}: _pools.pop(name).shutdown()
     pool = _pools.get(group) or _pools.setdefault(group, _create(group, directory))
+    if target.startswith("loky"):
+        try:
+            with contextlib.chdir(directory or "."): return pool.submit(function).result()
+        except concurrent.futures.BrokenExecutor:  # loky cannot load a cached function of the main file
+            _pools.pop(group).shutdown()
+            return "broken"
     if target != "cluster" or api == "executor":
         with contextlib.chdir(directory or "."): return pool.submit(function).result()
     if api == "joblib":
@@ -183,7 +190,13 @@ def _exit():
     for name in _pools.keys() - {"initializer", "is_changed"}: _pools[name].__exit__(None, None, None)
 """
 """Runs the calls on the target in ``sys.argv``: "cluster", "fork", "spawn" or "loky". Two more targets fork a new pool:
-"current" for each call, and "restarted" after each change."""
+"current" for each call, and "restarted" after each change. "fork 3" and "loky 3" restart for the third call."""
+
+CLIENT_CALL_COUNT = 9
+RESTARTING_TARGETS = [
+    f"{name} {call}" for name in ("loky", "fork") for call in range(2, CLIENT_CALL_COUNT + 1)
+]
+"""A client's process can be replaced before any call, which rewinds what earlier calls have changed."""
 
 _STATEMENTS = {
     "open": "_open({code})",
@@ -253,8 +266,16 @@ class Program(NamedTuple):
         return (
             ("fork", "current", "restarted", "spawn")
             if self.uses_executors
-            else ("fork", "current", "restarted", "loky")
+            else ("fork", "current", "restarted", "loky", *RESTARTING_TARGETS)
         )
+
+    def list_acceptable(self, index: int, reference: str) -> list[str]:
+        """Return the acceptable lines for a call, given a reference's."""
+        variable = self.variables[[step for step in self.steps if step.action == "call"][index].variable]
+        if self.uses_executors or (variable.kind, variable.place) != ("pair", "from"):
+            return [reference]
+        # A client sends the list, which the main file imports by name. The index is the import's, as with loky.
+        return [reference, f"{reference.rpartition(', ')[0]}, 0)"]
 
     def write(self, directory: Path, environment: dict[str, str]) -> None:
         """Create the files. The runner adds `environment` to the program's."""
@@ -329,7 +350,7 @@ def _iter_client_steps(rng: random.Random, variables: list[Variable]) -> Iterato
     apis = rng.choice([["client"], ["client", "second client"], ["joblib"], ["enqueue"], all_apis])
     if rng.random() < 0.1 or any(variable.kind == "directory" for variable in variables):
         apis = ["enqueue a", "enqueue b"]
-    for _ in range(9):
+    for _ in range(CLIENT_CALL_COUNT):
         yield from _iter_local_steps(rng, variables)
         yield _choose_call(rng, variables, rng.choice(apis))
 

@@ -29,9 +29,6 @@ def run_program(target: str, directory: str) -> None:
             runpy.run_path(os.path.abspath("main.py"), run_name="__main__")
         except Exception as failure:
             error = f"{type(failure).__name__}: {failure}"
-    if error and target == "loky":  # this fork would wait for the workers of its other pools
-        for child in multiprocessing.active_children():
-            child.terminate()
     print(json.dumps([output.getvalue().splitlines(), error]))
 
 

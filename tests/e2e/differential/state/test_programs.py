@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.e2e.differential.state.programs import Program, generate
+from tests.e2e.differential.state.programs import RESTARTING_TARGETS, Program, generate
 from tests.support import EFFORT
 from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster
 from tests.support.sdk_programs import remote_environment
@@ -22,13 +22,6 @@ FIRST_SEED = int(os.environ.get("TEST_FIRST_SEED", "0"))
 """``scripts/nightly state`` sets this to run new programs."""
 
 SEEDS = range(FIRST_SEED, FIRST_SEED + (200 if FIRST_SEED else 16 * EFFORT))
-
-KNOWN_DIFFERENCES = {("seed10", 4), ("seed10", 7)}
-"""Calls whose result has a documented cause, but equals no reference's.
-
-seed10: a setter rebinds a module's generator, which a client's calls miss, as loky's do. A changed environment variable
-also gives them a new process, so they draw earlier numbers from the import's generator than loky's calls.
-"""
 
 _RUNNER = str(Path(__file__).with_name("runner.py"))
 _PROGRAM_TIMEOUT_S = 30
@@ -65,17 +58,18 @@ def find_differences(
 ) -> list[str]:
     """Return the calls whose result no reference has. Each reference runs only the programs that still differ."""
     unexplained = {path: dict(enumerate(run.lines)) for path, run in runs.items()}
-    for target in "fork", "current", "restarted", "spawn", "loky":
+    for target in "fork", "current", "restarted", "spawn", "loky", *RESTARTING_TARGETS:
         remaining = [
             path for path in unexplained if unexplained[path] and target in programs[path].references
         ]
         for path, reference in run_all(target, remaining, environment).items():
-            unexplained[path] = dict(unexplained[path].items() - enumerate(reference.lines))
+            for index, line in enumerate(reference.lines):
+                if unexplained[path].get(index) in programs[path].list_acceptable(index, line):
+                    del unexplained[path][index]
     return [
         f"{path}, call {index}: {line}"
         for path, lines in unexplained.items()
         for index, line in lines.items()
-        if (path.name, index) not in KNOWN_DIFFERENCES
     ]
 
 
