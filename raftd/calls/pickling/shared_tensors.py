@@ -1,22 +1,22 @@
 """Detects writes to the copies of PyTorch tensors in shared memory, which a process pool's caller would have seen.
 
-Tensors cannot be read-only, and updates through ``.data`` or NumPy bypass their version counter. So we compare digests.
+Tensors cannot be read-only, and updates through ``.data`` or NumPy bypass their version counter. So we compare CRCs.
 """
 
 from __future__ import annotations
 
 import pickle
 import weakref
+import zlib
 from collections import deque
 from contextlib import suppress
 from typing import Any
 
-from raftd.base.digests import digest_of
 from raftd.base.instances import is_instance
 from raftd.tasks.pickled_names import pickled
 
-_copies: deque[tuple[Any, str]] = deque()
-"""The storage of each received tensor, and its digest. Views and NumPy arrays can outlive the tensor itself."""
+_copies: deque[tuple[Any, int]] = deque()
+"""The storage of each received tensor, and its checksum. Views and NumPy arrays can outlive the tensor itself."""
 
 
 def is_shared(value: Any) -> bool:
@@ -45,13 +45,13 @@ def check_copies() -> None:
     """Raise RuntimeError if a copy has changed since the last check. Stop watching those that are no longer used."""
     has_changed = False
     for _ in range(len(_copies)):
-        storage, old_digest = _copies.popleft()
-        digest = _hash_storage(storage)
-        has_changed |= digest != old_digest
+        storage, old_checksum = _copies.popleft()
+        checksum = _hash_storage(storage)
+        has_changed |= checksum != old_checksum
         reference = weakref.ref(storage)
         del storage  # PyTorch keeps this object alive for as long as a tensor uses it
         if (storage := reference()) is not None:
-            _copies.append((storage, digest))
+            _copies.append((storage, checksum))
     if has_changed:
         raise RuntimeError(
             "the call changed its copy of a PyTorch tensor or model in shared memory, so the update is lost\n"
@@ -59,8 +59,8 @@ def check_copies() -> None:
         )
 
 
-def _hash_storage(storage: Any) -> str:
+def _hash_storage(storage: Any) -> int:
     import ctypes  # lazy: slow to import
 
     buffer = (ctypes.c_char * storage.nbytes()).from_address(storage.data_ptr())
-    return digest_of(memoryview(buffer).cast("B"))
+    return zlib.crc32(buffer)  # the submitter's environment may lack blake3
