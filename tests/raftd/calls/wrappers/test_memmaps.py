@@ -19,6 +19,7 @@ import pytest
 
 from raftctl.calls.serialization.pickling import dump_call
 from raftctl.calls.serialization.probes import probe_small
+from raftd.calls.pickling import shared_tensors
 from raftd.calls.pickling.pickles import dump_result
 from raftd.calls.wrappers import memmaps
 from raftd.errors import InvalidArguments
@@ -134,9 +135,9 @@ class FakeTensor:
         return self.shared
 
 
-def test_shared_tensor_warns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_shared_cpu_tensor_is_watched(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(Tensor=FakeTensor))
-    # CUDA tensors always claim to be shared, so they do not warn.
-    dump_call(id, args=(FakeTensor(shared=False), FakeTensor(shared=True, is_cpu=False)), kwargs={})
-    with pytest.warns(RuntimeWarning, match="tensor"):
-        dump_call(id, args=([FakeTensor(shared=True)],), kwargs={})
+    assert shared_tensors.is_shared(FakeTensor(shared=True))
+    assert not shared_tensors.is_shared(FakeTensor(shared=False))
+    # CUDA tensors always claim to be shared.
+    assert not shared_tensors.is_shared(FakeTensor(shared=True, is_cpu=False))
