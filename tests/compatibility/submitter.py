@@ -169,6 +169,9 @@ def record_names(data: bytes, names: dict[str, set[str]]) -> None:
 
 
 def main() -> None:
+    sys.modules[
+        __name__
+    ].__file__ = "main.py"  # a function's pickle has it, and must not depend on the checkout
     with pickles.using({CodeType: reduce_code}):
         calls, blobs = portable_calls()
     names: dict[str, set[str]] = {}

@@ -23,29 +23,19 @@ pytestmark = pytest.mark.timeout(900)  # includes generating the inventories
 release = release_fixture(write_inventories, level=pytest.mark.ci, releases=[LATEST])
 
 INTERNAL = re.compile(r"""(?x)
-      raftctl\.dashboard\..*                                                  # the page comes with its server
-    | raftctl\.commands\.(status\.(controller|keyboard)|task\.bulk):.*         # key bindings and messages
-    | raftctl\.commands\..*:(ignore_unknown_options|\{\})
-    | raftctl\ path\ restored                                                 # a marker that lives for one attempt
+      raftctl\.commands\.(status\.(controller|keyboard)|task\.bulk):.*         # key bindings and messages
+    | raftctl\.commands\..*:ignore_unknown_options
     | raftctl\ text\ [a-z_]+                                                  # words that the dashboard compares
     | \w+\ path\ (\.?pip/pip\.conf|(uv/)?uv\.toml|pipx_metadata\.json|loadavg)  # other programs' files
     | \S+\ pickled\ as\ raftctl\..*                                           # calls pickle these by public name
-    | raftd\.errors:LegacyCluster                                             # was never raised on a node
     | raftctl:(Async|Blocking)?Caller\ \#\d.*                                  # only `with_options` constructs them
-    | raftctl\.commands\.render\.scenes:UNWRAPPED                               # only its own client read it
     """)
 """Matches the entries (``NAME``) and facts (``NAME FACT``) of a release's inventories that may change freely."""
-INDIRECT_PATHS = {"path .inputs", "path t{}-{}"}
-"""File names that the code keeps in a constant or a property, where the inventory sees them only as text."""
 
 
 def load_frozen(release: Release, fixture: str) -> Inventory:
     return {
-        name: [
-            fact.replace("path", "text", 1) if fact in INDIRECT_PATHS else fact
-            for fact in facts
-            if not INTERNAL.fullmatch(f"{name} {fact}")
-        ]
+        name: [fact for fact in facts if not INTERNAL.fullmatch(f"{name} {fact}")]
         for name, facts in release.load(fixture).items()
         if not INTERNAL.fullmatch(name)
     }

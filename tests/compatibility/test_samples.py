@@ -22,17 +22,13 @@ from raftd.calls.sharing import changes, layers
 from raftd.environment import cipher, stored_env
 from raftd.security import attempt_tokens
 from raftd.spec.attempt_ids import format_attempt_id, parse_attempt_id
-from raftd.tasks.pickled_names import STORED_NAMES
 from tests.compatibility.calls import compute_fingerprints, run_call, run_submitter
 from tests.compatibility.generate import samples
 from tests.compatibility.releases import LATEST, RELEASES, Release, release_fixture
 
 release = release_fixture(samples.write_samples, level=pytest.mark.ci)
 
-ADDED_NAMES = {
-    *(f"raftd.tasks.main_program:{name}" for name in ("NotSent", "find_sentinel", "keep_generator")),
-    "raftd.tasks.shared_tensors:watch_tensor",
-}
+ADDED_NAMES: set[str] = set()
 """The pickled names that the latest release lacks. Its nodes cannot load them, so only a new edition may send them."""
 
 
@@ -63,10 +59,7 @@ def test_released_failure_decodes_with_exception_and_warnings(
 def test_current_pickles_use_released_names() -> None:
     # `run_submitter` pickles sample calls with the current SDK. "names" has each `module:name` of ours in them.
     names = {name: facts for name, facts in run_submitter()["names"].items() if name not in ADDED_NAMES}
-    read_only = {f"raftd.tasks.main_program:{name}" for name in STORED_NAMES}
-    assert names == {
-        name: facts for name, facts in LATEST.load("pickles")["names"].items() if name not in read_only
-    }
+    assert names == LATEST.load("pickles")["names"]
 
 
 @pytest.mark.ci

@@ -83,7 +83,7 @@ KEYS = r"""
 STRINGS = r"""
     ^label.* ^text.(RAFT(D|CTL)_[A-Z_]+|raftd[-_](?!stacks)[a-z_-]+) ^text.[^*\s]+\.(lock|wal|pack|index|tmp)
     ^path.(?!cpu|memory|proc|sys|formats|page|index|style|\.\{|\{\}\{|\.claim|bundle\.|google|pythonpath|trial|\.git|commondir|info/|pyproject|changes\.|matches|copy|outside|project).*
-    ^text.\{\}/(bin|packs) ^text.spool-\{\} ^text.raftd\.audit
+    ^text.\{\}/(bin|packs) ^text.spool-\{\} ^text.raftd\.audit ^text.t\{\}-\{\} ^text.render-tile
 """
 
 
