@@ -30,7 +30,7 @@ def consume(pool, numbers):
         path.unlink()
     return number + 1
 
-def count_large_blobs():
+def count_large_blobs():  # this would include the checkout's `tests` package, unless send_modules=False
     with raftctl.Client() as client:
         return sum(stat.blob.size_bytes >= 10_000_000 for stat in client.blobs.list())
 """
@@ -54,7 +54,7 @@ def run(farm: SharedNothingCluster, program: str, timeout_s: float = PROGRAM_TIM
 def test_imap_writes_more_files_than_the_disks_hold(farm: SharedNothingCluster) -> None:
     program = """
         before = count_large_blobs()
-        with raftctl.Pool(share_limit="25M") as pool:
+        with raftctl.Pool(share_limit="25M", send_modules=False) as pool:
             assert consume(pool, range(30)) == 30
         assert count_large_blobs() == before, "the calls' files were uploaded again"
     """
@@ -64,7 +64,7 @@ def test_imap_writes_more_files_than_the_disks_hold(farm: SharedNothingCluster) 
 def test_superseded_versions_of_shared_files_free_their_space(farm: SharedNothingCluster) -> None:
     program = """
         before = count_large_blobs()
-        with raftctl.RaftExecutor(share=".") as executor:
+        with raftctl.RaftExecutor(share=".", send_modules=False) as executor:
             for number in range(4):
                 Path("model").write_bytes(make(number))
                 assert executor.submit(lambda: Path("model").read_bytes()[999]).result() == number
