@@ -146,7 +146,7 @@ def run_in_new_pool(function):
 
 
 HEADER = """\
-import concurrent.futures, contextlib, multiprocessing, os, sys
+import concurrent.futures, contextlib, multiprocessing, os, pickle, sys
 _pools = vars(sys).setdefault("pools", {})
 def _open(initializer=None):
     _pools.pop("executor", None)
@@ -178,6 +178,8 @@ def _call(api, function):
         except concurrent.futures.BrokenExecutor:  # loky cannot load a cached function of the main file
             _pools.pop(group).shutdown()
             return "broken"
+        except pickle.PicklingError:  # ending the program here would leave it waiting for the workers
+            return "not sent"
     if target != "cluster" or api == "executor":
         with contextlib.chdir(directory or "."): return pool.submit(function).result()
     if api == "joblib":
