@@ -213,6 +213,28 @@ def test_main_file_is_imported_in_the_copy(run: Runner) -> None:
     """)
 
 
+@pytest.mark.parametrize("share", [(), "."])
+def test_main_file_is_shared_even_if_modules_are_not_sent(run: Runner, share: object) -> None:
+    run(f"""
+        import multiprocessing
+        from concurrent.futures import ProcessPoolExecutor
+
+        HERE = Path(__file__).resolve().parent
+
+        def spawn():
+            with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as children:
+                return children.submit(abs, -1).result()
+
+        if __name__ == "__main__":
+            with RaftExecutor(send_modules=False, share={share!r}) as executor:
+                executor.submit(lambda: write(HERE / "made")).result()
+                assert read("made") == "new"
+                assert executor.submit(spawn).result() == 1
+            with Client() as client:
+                assert client.with_options(send_modules=False).call(abs, -2).result() == 2
+    """)
+
+
 def test_nested_calls_inherit_the_copy(run: Runner) -> None:
     run("""
         def parent():

@@ -93,3 +93,30 @@ def test_changes_come_home_to_the_project(cluster: ProcessCluster, tmp_path: Pat
         "requirements.txt",
         "tool.py",
     ]
+
+
+SCRIPT = """
+from pathlib import Path
+from raftctl import RaftExecutor
+
+def read_notes():
+    return Path("notes").read_text()
+
+if __name__ == "__main__":
+    with RaftExecutor(project=".") as executor:
+        assert executor.submit(read_notes).result() == "old"
+"""
+
+
+@pytest.mark.parametrize("is_local", [True, False], ids=["local", "remote"])
+@pytest.mark.parametrize(
+    "arguments", [["data/script.py"], [".venv/bin/script"], ["-m", "data.script"]], ids=" ".join
+)
+def test_main_file_may_be_git_ignored(
+    cluster: ProcessCluster, tmp_path: Path, is_local: bool, arguments: list[str]
+) -> None:
+    scripts = {"data/script.py": SCRIPT, ".venv/bin/script": SCRIPT, ".venv/.gitignore": "*"}
+    write_files(project := tmp_path.resolve() / "project", FILES | scripts)
+    git(project, "init")
+    environment = cluster.environment if is_local else remote_environment(cluster, tmp_path)
+    subprocess.run([sys.executable, *arguments], cwd=project, env=environment, timeout=DEADLINE_S, check=True)

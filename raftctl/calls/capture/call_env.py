@@ -291,8 +291,7 @@ class CallEnvPacker(RuntimeEnvPacker):
         if sharing is None or not cwd or (self.is_local and not sharing.project) or not current_edition():
             return None
         modules = MODULE_TRACKER.bundled_paths() if spec.modules else {}
-        imports_main = spec.main is not None and bool(spec.main.setup.source)
-        directory, spec.shared = find_directory(sharing, cwd, modules, imports_main=imports_main)
+        directory, spec.shared = find_directory(sharing, cwd, modules, spec.main or MainProgram())
         return directory
 
     def _select_decimal_context(self, main: MainProgram, setup: InterpreterSetup | None) -> bytes:

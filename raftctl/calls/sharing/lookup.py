@@ -14,7 +14,7 @@ from raftctl.calls.sharing.options import DEFAULT_LIMIT_BYTES, Project, ShareOpt
 from raftctl.calls.sharing.selection import InheritedFiles, Selection
 from raftd.calls.copies.private_copy import PrivateCopy, current_copy
 from raftd.calls.sharing.entries import name_below
-from raftd.environment.runtime_env import SharedRoot
+from raftd.environment.runtime_env import MainProgram, SharedRoot
 from raftd.environment.submitted_code import shared_root
 from raftd.errors import InvalidRequest
 
@@ -22,12 +22,13 @@ _KEY_BYTES = 32
 
 
 def find_directory(
-    options: ShareOptions, cwd: str, modules: Mapping[str, str], *, imports_main: bool
+    options: ShareOptions, cwd: str, modules: Mapping[str, str], main: MainProgram
 ) -> tuple[SharedDirectory, SharedRoot]:
     """Return the directory, and its description for a call that is made in `cwd`.
 
     Args:
         modules: the path of each file in the module bundle.
+        main: its file is shared even if neither the bundle nor the project has it, because a process looks for it.
 
     Raises:
         InvalidRequest: a pattern is outside the directory.
@@ -42,13 +43,13 @@ def find_directory(
     root = cwd
     if options.project is not None:
         root = cwd = options.project.directory
-    elif imports_main and START_DIRECTORY and name_below(START_DIRECTORY, cwd) is not None:
+    elif main.setup.source and START_DIRECTORY and name_below(START_DIRECTORY, cwd) is not None:
         root = START_DIRECTORY
     directory = _open(
         root, cwd, patterns, options.limit_bytes or parent.limit_bytes, options.project, os.getpid()
     )
     places = {name: place for name, path in modules.items() if (place := _find_place(root, path))}
-    directory.add_code(places.values())
+    directory.add_code(filter(None, [*places.values(), _find_place(root, main.file)]))
     return directory, replace(
         directory.shared,
         modules={os.fsencode(name): os.fsencode(place) for name, place in places.items()},

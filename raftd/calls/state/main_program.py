@@ -6,6 +6,7 @@ import atexit
 import decimal
 import os
 import pickle
+import posix
 import re
 import sys
 from collections.abc import Callable, Iterator
@@ -108,8 +109,8 @@ class CallProcess:
             main.__file__ = _find_copy(program.file, directory)
             _record_source(program, previous, main.__file__)
             main.__file__ = find_place(main.__file__) or main.__file__
-            # Lenient: the submitter's script need not be accessible.
-            if not program.module and not os.path.exists(main.__file__):
+            # Unlike ``os``, this does not redirect the client's path to the copy, and neither would a child process.
+            if not program.module and not posix.access(main.__file__, os.F_OK):
                 # This spec name keeps multiprocessing's "spawn" and "forkserver" from executing the missing script.
                 main.__spec__ = ModuleSpec("__main__", None)
         main.__package__ = None if main.__spec__ is None else main.__spec__.parent
