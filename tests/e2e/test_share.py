@@ -1,5 +1,6 @@
 """``share=`` on hosts that share no files, as a non-root user. The programs make their own assertions."""
 
+import os
 import textwrap
 from collections.abc import Callable, Iterator
 from itertools import count
@@ -233,6 +234,19 @@ def test_main_file_is_shared_even_if_modules_are_not_sent(run: Runner, share: ob
             with Client() as client:
                 assert client.with_options(send_modules=False).call(abs, -2).result() == 2
     """)
+
+
+@pytest.mark.parametrize("path", ["../main.py", "./../main.py", "../below/main.py"])
+def test_path_of_the_main_file_may_lead_through_the_parent(farm: SharedNothingCluster, path: str) -> None:
+    name = f"program{next(_numbers)}"
+    program = """
+        with RaftExecutor() as executor:
+            executor.submit(write, "made").result()
+    """
+    farm.client.run(f"mkdir -p {name}/below")
+    farm.write(os.path.normpath(f"{name}/below/{path}"), COMMON + textwrap.dedent(program))
+    line = f"cd {name}/below && python {path} && cat made"
+    assert farm.client.run(line, timeout_s=PROGRAM_TIMEOUT_S) == "new"
 
 
 def test_nested_calls_inherit_the_copy(run: Runner) -> None:

@@ -60,7 +60,7 @@ def find_directory(
 def _find_place(root: str, path: str) -> str | None:
     if not os.access(path, os.F_OK):  # deleted, so only the bundle has it
         return None
-    return name_below(root, path) or name_below(root, os.path.realpath(path))
+    return name_below(root, os.path.normpath(path)) or name_below(root, os.path.realpath(path))
 
 
 def resolve_pattern(root: str, cwd: str, pattern: str) -> str:
