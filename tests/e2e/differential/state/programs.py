@@ -168,10 +168,15 @@ def _create(group, directory):
 def _call(api, function):
     target, directory = sys.argv[1], api.partition("enqueue ")[2]
     group = api if target == "cluster" or api.startswith(("executor", "enqueue")) else "shared"
+    if (target, api) == ("loky unbroken", "enqueue"): group = "shared"
     sys.call_count = getattr(sys, "call_count", 0) + 1
     if target in ("current", f"fork {sys.call_count}", f"loky {sys.call_count}") or _pools.pop("is_changed", False):
         for name in _pools.keys() - {"initializer"}: _pools.pop(name).shutdown()
     pool = _pools.get(group) or _pools.setdefault(group, _create(group, directory))
+    if target == "forwarding": pool.submit(exec, f"import os; os.environ.update({dict(os.environ)})").result()
+    if target == "loky unbroken":
+        with _create(group, directory) as trial:
+            if trial.submit(function).exception(): return "broken"
     if target.startswith("loky"):
         try:
             with contextlib.chdir(directory or "."): return pool.submit(function).result()
@@ -192,7 +197,9 @@ def _exit():
     for name in _pools.keys() - {"initializer", "is_changed"}: _pools[name].__exit__(None, None, None)
 """
 """Runs the calls on the target in ``sys.argv``: "cluster", "fork", "spawn" or "loky". Two more targets fork a new pool:
-"current" for each call, and "restarted" after each change. "fork 3" and "loky 3" restart for the third call."""
+"current" for each call, and "restarted" after each change. "fork 3" and "loky 3" restart for the third call.
+"forwarding" forks once, but gives each call the current environment variables, as a script's open executor does.
+"loky unbroken" keeps one process for all APIs, and skips the calls that would break it."""
 
 CLIENT_CALL_COUNT = 9
 RESTARTING_TARGETS = [
@@ -266,9 +273,9 @@ class Program(NamedTuple):
     def references(self) -> tuple[str, ...]:
         """The targets whose results are acceptable."""
         return (
-            ("fork", "current", "restarted", "spawn")
+            ("fork", "current", "restarted", "spawn", "forwarding")
             if self.uses_executors
-            else ("fork", "current", "restarted", "loky", *RESTARTING_TARGETS)
+            else ("fork", "current", "restarted", "loky", "loky unbroken", *RESTARTING_TARGETS)
         )
 
     def list_acceptable(self, index: int, reference: str) -> list[str]:

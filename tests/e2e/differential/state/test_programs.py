@@ -58,7 +58,16 @@ def find_differences(
 ) -> list[str]:
     """Return the calls whose result no reference has. Each reference runs only the programs that still differ."""
     unexplained = {path: dict(enumerate(run.lines)) for path, run in runs.items()}
-    for target in "fork", "current", "restarted", "spawn", "loky", *RESTARTING_TARGETS:
+    for target in (
+        "fork",
+        "current",
+        "restarted",
+        "spawn",
+        "forwarding",
+        "loky",
+        "loky unbroken",
+        *RESTARTING_TARGETS,
+    ):
         remaining = [
             path for path in unexplained if unexplained[path] and target in programs[path].references
         ]
