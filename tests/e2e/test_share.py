@@ -361,3 +361,23 @@ def test_ctrl_c_leaves_files_that_have_not_arrived_uncollected(run: Runner) -> N
         shell(f"raftctl result {future.task_id} --into rescued")
         assert os.path.getsize("rescued/out/large") == 2_000_000
     """)
+
+
+@pytest.mark.parametrize(
+    "arguments", ["-m tool", ".venv/site-packages/tool", "-m tool.cli", ".venv/site-packages/tool/cli.py"]
+)
+def test_installed_main_file_reveals_no_names_in_its_environment(
+    farm: SharedNothingCluster, arguments: str
+) -> None:
+    name = f"program{next(_numbers)}"
+    program = """
+        if __name__ == "__main__":
+            with RaftExecutor() as executor:
+                executor.submit(write, "made").result()
+                error_of(executor.submit(os.listdir, ".venv"))
+    """
+    farm.client.run(f"mkdir -p {name}/.venv/site-packages/tool")
+    for file in "__main__.py", "cli.py":
+        farm.write(f"{name}/.venv/site-packages/tool/{file}", COMMON + textwrap.dedent(program))
+    line = f"cd {name} && PYTHONPATH=.venv/site-packages:$PYTHONPATH python {arguments} && cat made"
+    assert farm.client.run(line, timeout_s=PROGRAM_TIMEOUT_S) == "new"

@@ -16,6 +16,7 @@ from raftd.calls.copies.private_copy import PrivateCopy, current_copy
 from raftd.calls.sharing.entries import name_below
 from raftd.environment.runtime_env import MainProgram, SharedRoot
 from raftd.environment.submitted_code import shared_root
+from raftd.environment.user_modules import is_installed
 from raftd.errors import InvalidRequest
 
 _KEY_BYTES = 32
@@ -28,7 +29,7 @@ def find_directory(
 
     Args:
         modules: the path of each file in the module bundle.
-        main: its file is shared even if neither the bundle nor the project has it, because a process looks for it.
+        main: its file is shared even if neither the bundle nor the project has it, unless it is installed.
 
     Raises:
         InvalidRequest: a pattern is outside the directory.
@@ -49,7 +50,8 @@ def find_directory(
         root, cwd, patterns, options.limit_bytes or parent.limit_bytes, options.project, os.getpid()
     )
     places = {name: place for name, path in modules.items() if (place := _find_place(root, path))}
-    directory.add_code(filter(None, [*places.values(), _find_place(root, main.file)]))
+    main_place = None if is_installed(main.file) else _find_place(root, main.file)
+    directory.add_code(filter(None, [*places.values(), main_place]))
     return directory, replace(
         directory.shared,
         modules={os.fsencode(name): os.fsencode(place) for name, place in places.items()},
