@@ -83,11 +83,11 @@ def _iter_missing(submission: Submission, inputs: Collection[str]) -> Iterator[t
     ]
     # If some of a directory's files are inputs, the user has chosen them.
     skipped = {str(parent) for name in inputs for parent in Path(name, "file").parents} | {os.curdir}
-    has_entries = cache(_has_entries)
+    find_directory = cache(_find_directory)  # most words are the same for every index
     for index, _, outputs in iter_commands(submission):
         for text, is_scratch in zip(fill_words(paths, submission, index), scratch_flags, strict=True):
-            name = os.path.normpath(text)
-            if name in skipped or is_renamed(name) or not has_entries(name) or is_supplied(name, inputs):
+            name = find_directory(text)
+            if not name or name in skipped or is_supplied(name, inputs):
                 continue
             if index is None:
                 skipped.add(name)
@@ -114,9 +114,10 @@ def _find_obstacle(directory: str, get_ignore: Callable[[], GitIgnore]) -> str:
     return ""
 
 
-def _has_entries(name: str) -> bool:
-    """Return whether this is a directory with more than hidden files, such as ``.gitkeep``."""
-    return next(glob.iglob("*", root_dir=name), None) is not None
+def _find_directory(text: str) -> str:
+    """Return the name of the directory that a word stands for, or "". It needs more than files such as ``.gitkeep``."""
+    name = os.path.normpath(text)
+    return name if not is_renamed(name) and next(glob.iglob("*", root_dir=name), None) else ""
 
 
 def _may_match_below(pattern: str, directory: str) -> bool:
