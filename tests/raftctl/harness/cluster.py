@@ -27,6 +27,7 @@ from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.formats import FORMAT
 from raftd.codec.api import encode_task
 from raftd.environment import runtime_env, stored_env
+from raftd.errors import BlobNotFound
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.scheduler.state import commands
@@ -392,9 +393,18 @@ class ThreadedCluster:
 
     @property
     def blobs(self) -> dict[str, bytes]:
-        """A copy of all blobs, by digest."""
-        digests = self.call(lambda: [blob.ref.digest for blob in self._state.blobs.values()])
-        return {digest: self.blob_path(digest).read_bytes() for digest in digests}
+        """A copy of all blobs, by digest. A client may release some meanwhile."""
+        blobs = {}
+        for digest in self._list_digests():
+            try:
+                blobs[digest] = self.blob_path(digest).read_bytes()
+            except (BlobNotFound, FileNotFoundError):
+                if digest in self._list_digests():
+                    raise
+        return blobs
+
+    def _list_digests(self) -> list[str]:
+        return self.call(lambda: [blob.ref.digest for blob in self._state.blobs.values()])
 
     def blob_path(self, digest: str) -> Path:
         """Return the path of a local replica."""
