@@ -46,9 +46,14 @@ def visible_files(directory: Path) -> Iterator[str]:
 
 
 def remove_run_dir(run_dir: Path) -> None:
-    """Remove the directory and leaked shared memory of a slot that has exited."""
+    """Remove the directory and leaked shared memory of a slot that has exited.
+
+    Raises:
+        OSError: some of it remains.
+    """
     shared_memory.remove_leaked(run_dir.glob("python-*"))
-    remove_tree(run_dir)
+    if errors := remove_tree(run_dir):
+        raise errors[0]
 
 
 def remove_slot_files(run_dir: Path, token: str) -> None:
