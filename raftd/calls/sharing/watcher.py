@@ -178,6 +178,8 @@ class Watcher:
             changed.add(name)
         if stamp is not None:
             self._stamps[name] = stamp
+        elif name not in self._anchors:  # an event or a scan adds it again
+            self._children.get(parent_of(name), set()).discard(name)
         return former.union(self._children.get(name, ()))
 
     def _read_stamp(self, name: str) -> object:

@@ -1,6 +1,8 @@
 """Layers, conflicts and what a snapshot reveals, without a cluster."""
 
 import io
+import os
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -99,3 +101,18 @@ def test_watcher_finds_changes(tmp_path: Path, *, has_inotify: bool) -> None:
     (tmp_path / "old").rename(tmp_path / "new")
     (tmp_path / "edited").write_text("different")
     assert watcher.poll() == {"old", "old/a", "new", "new/a", "edited"}
+
+
+def test_watcher_keeps_nothing_of_temporary_files(tmp_path: Path) -> None:
+    watcher, count = Watcher(str(tmp_path)), 1_000
+    watcher.poll()
+    tracemalloc.start()
+    try:
+        for number in range(count):
+            os.mknod(path := f"{tmp_path}/temp{number}")
+            os.unlink(path)
+            watcher.poll()
+        snapshot = tracemalloc.take_snapshot()
+    finally:
+        tracemalloc.stop()
+    assert len(snapshot.traces) < count / 2
