@@ -12,10 +12,11 @@ import sys
 from functools import partial
 
 from raftctl import Submission
+from raftctl.calls.sharing import lookup
 from raftd.app import member_server
 from raftd.base.config import NodeConfig
 from raftd.node.change_feed import ChangeFeed
-from raftd.scheduler.state import tables
+from raftd.scheduler.state import released_formats, tables
 from tests.verification.budget import single_thread, workloads
 
 TASKS_PER_ROUND = 200
@@ -37,6 +38,7 @@ class SteadyLoad(workloads.Workloads):
 if __name__ == "__main__":
     single_thread.replace(single_thread, TIMEOUT_S=86_400)
     single_thread.replace(tables, _MAX_DECODED_PENDING=20)
+    single_thread.replace(released_formats, _MAX_CACHED_DIFFERENCES=20)
     single_thread.replace(
         workloads,
         NodeConfig=partial(
@@ -44,6 +46,9 @@ if __name__ == "__main__":
         ),
     )
     single_thread.replace(member_server, ChangeFeed=partial(ChangeFeed, 20))
+    single_thread.replace(
+        lookup, START_DIRECTORY=""
+    )  # the nodes write there, so the client must not share it
     load = SteadyLoad()
     load.run(int(sys.argv[1]))
     os._exit(0)  # the fakes do not support shutdown
