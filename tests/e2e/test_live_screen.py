@@ -140,8 +140,10 @@ def test_readme_fault_injection_steps_are_visible(make_cluster: ClusterFactory) 
 def test_lost_workers_are_listed_or_summarized(make_cluster: ClusterFactory) -> None:
     # Enough workers to overflow the largest screen. With 60, two slow cores saturate and healthy nodes lose leases.
     cluster = make_cluster(5, "--workers", "24", "--timeout", "170s")
+    # Before the watch starts, because *Executing* grows with the most tasks that have run at once.
+    cluster.submit("sleep", "1000", "--array", "1-20")
+    cluster.wait_running("t20")
     with checked_screens(cluster, nodes=29) as screens:
-        cluster.submit("sleep", "1000", "--array", "1-20")
         cluster.run("kill", "w24")
         wait_for(screens, lambda frame: re.match(UNHEALTHY, node_rows(frame).get("w24", "")))
 
