@@ -202,10 +202,9 @@ def _exit():
 "loky unbroken" keeps one process for all APIs, and skips the calls that would break it."""
 
 CLIENT_CALL_COUNT = 9
-RESTARTING_TARGETS = [
-    f"{name} {call}" for name in ("loky", "fork") for call in range(2, CLIENT_CALL_COUNT + 1)
-]
-"""A client's process can be replaced before any call, which rewinds what earlier calls have changed."""
+RESTARTING_FORKS = [f"fork {call}" for call in range(2, CLIENT_CALL_COUNT + 1)]
+RESTARTING_TARGETS = [*(target.replace("fork", "loky") for target in RESTARTING_FORKS), *RESTARTING_FORKS]
+"""A process can be replaced before any call. It then has the program's current values, and no call's changes."""
 
 _STATEMENTS = {
     "open": "_open({code})",
@@ -273,7 +272,7 @@ class Program(NamedTuple):
     def references(self) -> tuple[str, ...]:
         """The targets whose results are acceptable."""
         return (
-            ("fork", "current", "restarted", "spawn", "forwarding")
+            ("fork", "current", "restarted", "spawn", "forwarding", *RESTARTING_FORKS)
             if self.uses_executors
             else ("fork", "current", "restarted", "loky", "loky unbroken", *RESTARTING_TARGETS)
         )
