@@ -56,6 +56,7 @@ async def begin_slow_transfer(cluster: MemberCluster, stopped: Member) -> Member
 async def take_current_snapshot(member: Member) -> Snapshot:
     """Return a snapshot of all applied entries, even if an earlier one is still being written."""
     await member.snapshots.take_snapshot()
+    await asyncio.sleep(0)  # a finished save counts as in progress until its callback has run
     return await member.snapshots.take_snapshot()
 
 
