@@ -109,8 +109,12 @@ class Worker(Process):
         self._copies: dict[int, Any] = {}  # by the id of the program's object
         self._definitions: dict[int, Any] = {}  # likewise
         self._originals: list[object] = []  # keeps those ids unique
+        self._imported: dict[Name, Any] = {}  # what the main file's import has taken from the modules
         if imports_main:  # rule 1
             self.import_module("main")
+            statements = _parse(self.sources["main"])
+            names = [("main", node.names[0].name) for node in statements if isinstance(node, ast.ImportFrom)]
+            self._imported = {name: self[name] for name in names}
         self.reset_main()
         self.initial = {name: _describe(value) for name, value in self.list_variables().items()}
 
@@ -134,6 +138,8 @@ class Worker(Process):
         self.compared.pop(name, None)
         if type(value) is Random and name in self.initial and _describe(self[name]) != self.initial[name]:
             self._copies[id(value)] = self[name]  # rule 4: it keeps the copy that it has drawn from
+        elif name in self._imported and _describe(self._imported[name]) == _describe(value):
+            self._copies.setdefault(id(value), self._imported[name])  # see "Object identity"
         elif isinstance(value, type):
             _copy_class_attributes(value, self[name])
         setattr(self.import_module(name[0]), name[1], copy.deepcopy(value, self._copies))

@@ -123,7 +123,6 @@ def _new_client(*call):
     with raftctl.Client() as other: return other.call(*call).result()
 def _enqueue(*call): return client.future(client.enqueue(*call).task_id).result()
 def _joblib(function, *args):
-    import joblib, raftctl.joblib
     return joblib.Parallel(2, backend="raft")([joblib.delayed(function)(*args)])[0]
 def _report(api, *call):
     with warnings.catch_warnings(record=True, action="always") as caught:
@@ -201,6 +200,9 @@ class Program(NamedTuple):
         lines = [step.render() for step in self.steps]
         if self.steps[0].action != "open":
             lines = ["client = raftctl.Client()", *lines, "client.close()"]
+        if any(step.action == "joblib" for step in self.steps):
+            # This sets an environment variable, so a later import would give the calls new processes.
+            lines.insert(0, "import joblib, raftctl.joblib")
         body = "\n    ".join(["if __name__ == '__main__':", *lines]) if self.is_guarded else "\n".join(lines)
         for name, source in {**self.sources, "main": _HEADER + self.sources["main"] + body}.items():
             (directory / f"{name}.py").write_text(source)
