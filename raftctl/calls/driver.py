@@ -41,6 +41,9 @@ _BUILD_POLL_S = 0.5
 _MAX_LISTED_CALLS = 1000
 _STARTED_STATES = pb.TASK_STATE_RUNNING, pb.TASK_STATE_SUCCEEDED, pb.TASK_STATE_FAILED
 
+SETUP_FAILURES = ReasonCode.SETUP_FAILED, ReasonCode.MISSING_MODULE
+"""With any other code, a ``BrokenExecutor`` comes from the call itself, for example from a nested executor."""
+
 
 class CallDriver:
     """Sends one client's calls and completes their futures. Implements `TaskObserver` and `FutureOwner`.
@@ -50,6 +53,7 @@ class CallDriver:
     Attributes:
         lost_error: set when the unreachable timeout expires, before the futures fail.
         install_error: set if the client serves an executor whose project cannot be built.
+        setup_error: set once a call has broken an executor, for example through its initializer.
     """
 
     def __init__(
@@ -76,6 +80,7 @@ class CallDriver:
         self.files = FileExchange(self, stream, connection.blobs)
         self.lost_error: ClusterLost | None = None
         self.install_error: Exception | None = None
+        self.setup_error: BaseException | None = None
         self._has_environment = False  # whether any call has run
         self._failed_builds: dict[Call, pb.TaskFinished] = {}  # held until `_watch_builds` has decided
         self._build_watch: asyncio.Task[None] | None = None
@@ -100,6 +105,12 @@ class CallDriver:
     def _list_calls(self) -> list[Call]:
         finishing = *self._failed_builds.copy(), *self.files.delivering.copy().values()
         return [*self._core.tasks, *finishing, *self.inbox.calls]
+
+    def note_setup_failure(self, future: Future[Any]) -> None:
+        """Set `setup_error` if this finished call has broken its executor. Thread-safe."""
+        error = futures.peek_error(future)
+        if isinstance(error, concurrent.futures.BrokenExecutor) and future.reason_code in SETUP_FAILURES:
+            self.setup_error = error
 
     async def count_slots(self) -> int:
         """Return the total slots on healthy nodes."""

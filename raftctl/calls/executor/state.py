@@ -27,13 +27,12 @@ from raftctl.calls.futures import (
     add_inline_callback,
     count_calls,
     mark_read,
-    peek_error,
     state_of,
     watch_failure,
 )
 from raftctl.calls.interpreters import stop_interpreters
 from raftctl.calls.maps.chunk_core import Forecast
-from raftctl.calls.maps.chunks import SETUP_FAILURES, ChunkDriver
+from raftctl.calls.maps.chunks import ChunkDriver
 from raftctl.calls.maps.outcomes import Outcomes
 from raftctl.calls.session import IDLE_POLL_S
 from raftctl.calls.submitter import CallSubmitter
@@ -89,7 +88,6 @@ class ExecutorState:
         self._failure_watcher = FailureWatcher()
         self.is_shut_down = False
         self._setup = setup
-        self._setup_error: BaseException | None = None
         self._closer: threading.Thread | None = None
         self._interrupted = False
         self._is_terminated = False  # like `Pool.terminate`, do not wait for the calls' threads
@@ -101,7 +99,7 @@ class ExecutorState:
     def _error(self) -> BaseException | None:
         """Why the executor is broken, if it is."""
         driver = self.session.driver
-        return driver.lost_error or self._setup_error or driver.install_error or driver.files.broken_error
+        return driver.lost_error or driver.setup_error or driver.install_error or driver.files.broken_error
 
     def __str__(self) -> str:
         with self._condition:
@@ -241,10 +239,8 @@ class ExecutorState:
 
     def _on_done(self, future: concurrent.futures.Future[Any]) -> None:
         assert isinstance(future, Future)
-        error = peek_error(future)
+        self.session.driver.note_setup_failure(future)
         with self._condition:
-            if isinstance(error, concurrent.futures.BrokenExecutor) and future.reason_code in SETUP_FAILURES:
-                self._setup_error = error
             self._pending.discard(future)
             if not self._pending:
                 self._condition.notify_all()

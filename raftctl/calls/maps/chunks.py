@@ -19,7 +19,7 @@ from typing import Any
 
 from raftctl.calls.call import Call
 from raftctl.calls.decoding import fail_call, set_outcome
-from raftctl.calls.driver import CallDriver
+from raftctl.calls.driver import SETUP_FAILURES, CallDriver
 from raftctl.calls.futures import (
     Future,
     add_inline_callback,
@@ -40,9 +40,6 @@ from raftd.calls.wrappers.chunks import run_chunk, run_single
 from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.reasons import ReasonCode
-
-SETUP_FAILURES = ReasonCode.SETUP_FAILED, ReasonCode.MISSING_MODULE
-"""With any other code, a ``BrokenExecutor`` comes from the call itself, for example from a nested executor."""
 
 _CONNECTION_ERRORS = ClusterLost, errors.ClientClosed
 _LIMIT_REASONS = ReasonCode.RESULT_TOO_LARGE, ReasonCode.MEMORY_LIMIT_EXCEEDED, ReasonCode.OUT_OF_MEMORY
@@ -322,7 +319,8 @@ class ChunkDriver(Future[None]):
         self.finished_count += 0 if is_lost else len(outcomes)
         self.failed_count += failed_count
         self._outcomes.result_bytes += state_of(task).result_bytes
-        is_setup_failure = task.reason_code in SETUP_FAILURES and len(rows) == 1
+        if is_setup_failure := task.reason_code in SETUP_FAILURES and len(rows) == 1:
+            self._driver.note_setup_failure(task)
         if (is_setup_failure and self.failed_count == self.finished_count) or (
             is_broken and self._setup_error is None
         ):

@@ -172,6 +172,9 @@ def test_difference_breaks_the_pool_unless_it_is_accepted_by_name(
         with raftctl.Pool() as pool:
             assert attempt(pool.map, use, range(100))
             assert attempt(pool.apply, abs, [1])
+        with Pool() as pool:
+            assert attempt(list, pool.map(use, [0]))  # it has no later calls to fail
+            assert attempt(pool.submit, abs, 1)
         exec(first.rpartition("difference: ")[2])
         call_in_pool(config.use)
     """
