@@ -28,7 +28,7 @@ from raftctl.client.models import BlobRef
 from raftctl.client.stream.core import Stage
 from raftctl.client.stream.task_stream import TaskStream
 from raftd.calls.sharing.changes import Report, split_report
-from raftd.errors import DirectoryError, RaftdError
+from raftd.errors import DirectoryError, RaftdError, WaitTimedOut
 from raftd.errors.futures import UnsharedFile
 from raftd.pb import scheduler_pb2 as pb
 
@@ -40,6 +40,7 @@ MAX_DOWNLOADS = 4
 ORDER_TIMEOUT_S = 30.0
 """How long changes wait for the result of the task that preceded them in their copy, whose attempt may be lost."""
 DELIVERY_HISTORY = 4_096
+_SERIAL_POLL_S = 0.1  # how soon waiting calls notice that `is_serial` has been cleared
 
 
 class ExchangeOwner(Protocol):
@@ -59,7 +60,7 @@ class FileExchange:
         is_breakable: whether the client serves one executor, which the use of an unshared name breaks.
         broken_error: the error of that use.
         is_serial: whether that executor runs one call at a time, as under a lock. Each call then waits for the
-            previous one's files, because it may run in another copy.
+            previous one's files, because it may run in another copy. Any thread may change it.
         delivering: the finished calls whose files are on their way, by task id.
         losses: the changes that processes have made after their last calls. Closing raises them.
     """
@@ -92,28 +93,23 @@ class FileExchange:
             self._stream.core.add(call, is_ready=False)
             self._waiting.append(call)
             if len(self._waiting) == 1:
-                self._spawn(self._serve_serially() if self.is_serial else self._serve_waiting())
+                self._spawn(self._serve_waiting())
 
     async def _serve_waiting(self) -> None:
         while self._waiting:
-            batch = list(self._waiting)
+            batch = [self._waiting[0]] if self.is_serial else list(self._waiting)
             for directory in dict.fromkeys(call.directory for call in batch if call.directory):
                 await self._serve([call for call in batch if call.directory is directory], directory)
+            self._stream.send()
+            while self.is_serial and not batch[0].future.done():
+                with contextlib.suppress(WaitTimedOut):
+                    await wait_all([batch[0].future], return_exceptions=True, timeout_s=_SERIAL_POLL_S)
             for _ in batch:
                 self._waiting.popleft()
-            self._stream.send()
-
-    async def _serve_serially(self) -> None:
-        while self._waiting:
-            call = self._waiting[0]
-            assert call.directory is not None
-            if call.stage is Stage.WAITING:  # otherwise it was cancelled
-                await self._serve([call], call.directory)
-                self._stream.send()
-                await wait_all([call.future], return_exceptions=True, timeout_s=None)
-            self._waiting.popleft()
 
     async def _serve(self, calls: list[Call], directory: SharedDirectory) -> None:
+        if all(call.stage is not Stage.WAITING for call in calls):  # they were cancelled
+            return
         try:
             layer_set = await self._run(directory.capture)
             await self._upload(layer_set)

@@ -200,6 +200,18 @@ def test_calls_that_run_one_at_a_time_see_their_predecessors_files(run: Runner, 
     """)
 
 
+def test_parent_may_leave_calls_behind_that_need_its_own_limit(run: Runner) -> None:
+    run("""
+        def parent(_):
+            executor = RaftExecutor(limits={"parent": 1})
+            executor.submit(abs, 1), executor.submit(abs, 2)
+            return "returned"
+
+        with RaftExecutor(limits={"parent": 1}, share="top") as executor:
+            assert executor.submit(parent, 0).result() == "returned"
+    """)
+
+
 def test_limit_rejects_named_files_and_turns_new_ones_into_stubs(run: Runner) -> None:
     run("""
         data = os.urandom(3_000_000)

@@ -77,7 +77,7 @@ class ExecutorState:
         self.session.driver.files.is_breakable = True
         # Calls that must survive an interrupt cannot wait in this process.
         has_lock = 1 in submitter.template.limits.values() and not submitter.survives_interrupt
-        self.session.driver.files.is_serial = max_in_flight == 1 or has_lock
+        self._is_serial = max_in_flight == 1 or has_lock
         self._max_in_flight = max_in_flight
         self._on_shut_down = on_shut_down
         self._created_s = time.monotonic()
@@ -147,6 +147,7 @@ class ExecutorState:
                 raise RuntimeError("cannot schedule new futures after interpreter shutdown")
             if self.is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
+            self.session.driver.files.is_serial = self._is_serial
             self._pending.add(future)
             self.watch(future)
             self._keepalive.start()
@@ -201,10 +202,11 @@ class ExecutorState:
             closer.join()
         self.session.driver.completer.join(None)  # callbacks may still be saving results
 
-    def flush_maps(self) -> None:
-        """Wait until the current task's chunked maps can finish without this client."""
+    def flush(self) -> None:
+        """Let the calls that the current task leaves behind finish without this client. Waits for its chunked maps."""
         if not self.session.fork_guard.is_owner:
             return
+        self.session.driver.files.is_serial = False  # they may need a limit that the task holds until it ends
         with self._condition:
             chunked = [future for future in self._pending if isinstance(future, ChunkDriver)]
         for future in chunked:
@@ -326,13 +328,13 @@ def _wait_for_executors(interrupt: BaseException | None) -> None:
         executor.wait()
 
 
-def _flush_maps(has_returned: bool) -> None:
+def _flush_executors(has_returned: bool) -> None:
     if has_returned:
         for executor in weak_sets.to_list(_executors):
-            executor.flush_maps()
+            executor.flush()
 
 
 # This must precede the callback in `at_exit`, after which all calls belong to an earlier task.
-FINISH_CALLBACKS.insert(0, _flush_maps)
+FINISH_CALLBACKS.insert(0, _flush_executors)
 # Like a process pool, wait before the atexit handlers run: they may read results or delete the calls' inputs.
 register_exit_hook(wait_at_exit)
