@@ -14,7 +14,7 @@ from raftd.scheduler.state.commands import RecordBlob
 from raftd.scheduler.state.model import AttemptOutcome, TaskState
 from raftd.spec.editions import Edition
 from raftd.spec.file_layout import FileStat, join_stats
-from raftd.spec.file_names import is_upload
+from raftd.spec.file_names import is_upload, name_for_index
 from raftd.spec.reasons import ReasonCode, code_of
 from raftd.spec.records import BlobRef
 from raftd.tasks.archive_search import find_matches
@@ -110,6 +110,21 @@ def test_upload_inside_an_upstream_directory_does_not_hide_its_files(name: str, 
     world, consumer = consume([name], "j1", kind="shell", files=((upload, digest(99)),), edition=Edition.V3)
     searches = build_layout(world.task(consumer)).searches  # the node extracts those last, or fails
     assert [search.prefix + search.name for search in searches] == [name]
+
+
+@pytest.mark.parametrize("stale_index", range(3))
+def test_each_array_task_is_checked_against_its_own_uploads(stale_index: int) -> None:
+    files = ((name_for_index(stale_index, "a.csv"), digest(99)),)
+    world, first = consume(["a.csv"], "j1:a.csv", indexes=range(3), files=files, edition=Edition.V3)
+    codes = [code_of(world.task(first + index).reason) for index in range(3)]
+    assert [code == ReasonCode.INPUT_ALSO_UPLOADED for code in codes] == [i == stale_index for i in range(3)]
+
+    files = ((name_for_index(stale_index, "out/a.csv"), digest(99)),)
+    world, first = consume(
+        ["out/"], "j1:out", indexes=range(3), files=files, kind="shell", edition=Edition.V3
+    )
+    is_merged = [bool(build_layout(world.task(first + index)).searches) for index in range(3)]
+    assert is_merged == [index == stale_index for index in range(3)]
 
 
 def test_upload_may_share_its_name_with_files_that_get_directories_anyway() -> None:
