@@ -34,7 +34,7 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.model import Condition, Dependency, Schedule, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from raftd.scheduler.state.uncollected import list_delivered_files
-from raftd.spec.arrays import ArrayRange
+from raftd.spec.arrays import ArrayRange, Parameter
 from raftd.spec.editions import Edition
 from raftd.spec.file_names import LAYER_PREFIX, PROJECT, PROJECT_PART_PREFIX
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
@@ -276,6 +276,9 @@ class Client:
         spec = replace(self._new_spec(), name="sweep")
         newest = host.state.names.newest_of(spec.name, spec.owner)
         job_ids = () if newest is None or newest.superseded else host.state.sweeps.get_jobs(newest.id)
+        if not job_ids:  # it omits its first combination, as the command that repeats one task does
+            parameter = Parameter("n", tuple(map(str, range(array.last_index + 2))))
+            array = replace(array, first_index=1, last_index=array.last_index + 1, parameters=(parameter,))
         array = replace(array, checks_name=True, extends=tuple(job_ids))
         command = Submit(self._new_id(), request_digest(spec, array), 0, spec, array)
         await self._submit(command, retry_rejections=False)
