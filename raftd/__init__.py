@@ -3,7 +3,7 @@
 import sys
 
 # Keep the form of this line: running nodes, including older ones, look for it to detect a new installation.
-__version__ = "3.0.0.dev0"
+__version__ = "3.0.0"
 
 # Every command and the SDK import this package before any module that Windows lacks.
 if sys.platform == "win32":
