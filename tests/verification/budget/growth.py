@@ -16,7 +16,7 @@ from raftctl.calls.sharing import lookup
 from raftd.app import member_server
 from raftd.base.config import NodeConfig
 from raftd.node.change_feed import ChangeFeed
-from raftd.scheduler.state import released_formats, tables
+from raftd.scheduler.state import evictions, released_formats, tables
 from tests.verification.budget import single_thread, workloads
 
 TASKS_PER_ROUND = 200
@@ -37,6 +37,7 @@ class SteadyLoad(workloads.Workloads):
 
 if __name__ == "__main__":
     single_thread.replace(single_thread, TIMEOUT_S=86_400)
+    single_thread.replace(evictions, MAX_REMEMBERED=20)
     single_thread.replace(tables, _MAX_DECODED_PENDING=20)
     single_thread.replace(released_formats, _MAX_CACHED_DIFFERENCES=20)
     single_thread.replace(
