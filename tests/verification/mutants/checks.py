@@ -27,7 +27,7 @@ from tests.verification.sim.world import run
 
 SEED_TIMEOUT_S = 120
 """Per-seed timeout. Normal seeds take less than 12 s, so only an infinite loop reaches it."""
-PYTEST_TIMEOUT_S = 1800
+CHECK_TIMEOUT_S = 1800
 MEMORY_BYTES = 4 << 30
 ALL_LEVELS = ("-m", "not check")
 MESSAGE_CHARS = 500
@@ -77,7 +77,7 @@ def main(argv: list[str]) -> int:
         for trial in _build_trials(options.check, options.seeds, options.focus, options.paths):
             emit({"tried": seed_count})
             faulthandler.dump_traceback_later(
-                PYTEST_TIMEOUT_S if options.check == TESTS else SEED_TIMEOUT_S, exit=True
+                SEED_TIMEOUT_S if options.check in (SIMULATOR, SOAK) else CHECK_TIMEOUT_S, exit=True
             )
             seed_count += 1
             trial()
