@@ -178,9 +178,9 @@ def test_full_disk_reserves_log_space_and_recovers(tmp_path: Path) -> None:
         raftctl = "raftctl --join-file m1.join"
         run(f"{raftctl} cluster wait --for healthy")
 
-        # Upload until the node rejects a blob and suggests removing some.
+        # Upload until the node rejects a blob, and says how to find those to remove.
         put = f"head -c 20000000 /dev/urandom | {raftctl} blob put -"
-        assert "blob remove" in run(f"for name in $(seq 15); do {put} --name b$name 2>&1 || break; done")
+        assert "blob list" in run(f"for name in $(seq 15); do {put} --name b$name 2>&1 || break; done")
 
         def free_bytes() -> int:
             return int(run("df -B1 --output=avail disk").split()[-1])
