@@ -20,7 +20,9 @@ C = TypeVar("C")
 
 MAX_BATCH_SIZE = 128  # small arguments and results then still fit inline, without blobs
 MAX_BATCH_BYTES = 4 * MAX_PAYLOAD_BYTES
-"""The limit on a batch's pickled calls. The node limits their results (``wrappers.chunks.RESULTS_BYTES``)."""
+"""The limit on a batch's pickled calls."""
+MAX_RESULT_BYTES = 1024 * 1024
+"""The limit on its expected results. The node stops one that exceeds ``wrappers.chunks.RESULTS_BYTES``."""
 
 
 @dataclass(frozen=True, order=True, slots=True)
@@ -56,6 +58,7 @@ class BatchCore(Generic[C]):
         self._sizers: defaultdict[str, ChunkSizer] = defaultdict(ChunkSizer)
         # These run alone, so that inputs that they share are uploaded only once.
         self._large_prefixes: set[str] = set()
+        self._result_bytes: dict[str, int] = {}  # per task, in each prefix's latest batch
 
     def add(self, calls: Sequence[tuple[int, str, C]]) -> None:
         """Queue ``(index, key prefix, call)`` tuples ahead of earlier ones, because running them frees their inputs."""
@@ -72,11 +75,14 @@ class BatchCore(Generic[C]):
         self._in_flight += 1
         return self._planned.popleft()
 
-    def on_finished(self, batch: Sequence[ReadyTask[C]], durations_s: Sequence[float]) -> None:
+    def on_finished(
+        self, batch: Sequence[ReadyTask[C]], durations_s: Sequence[float], result_bytes: int = 0
+    ) -> None:
         """Handle a finished batch, and requeue the tasks that it did not start.
 
         Args:
             durations_s: one for each task that ran. If there are none, the tasks are retried individually.
+            result_bytes: the size of all their results.
         """
         self._in_flight -= 1
         if not durations_s:
@@ -91,6 +97,7 @@ class BatchCore(Generic[C]):
         for prefix, samples_s in samples.items():
             mean_s = sum(samples_s) / len(samples_s)
             self._sizers[prefix].record(mean_s, len(durations_s), was_cut_short=bool(unstarted))
+            self._result_bytes[prefix] = result_bytes // len(durations_s)
 
     def _stripe_short_tasks(self) -> list[list[ReadyTask[C]]]:
         """Distribute the leading short tasks round-robin over one batch per slot."""
@@ -109,7 +116,9 @@ class BatchCore(Generic[C]):
     def _max_batch_size(self, task: ReadyTask[C]) -> int:
         """Return the size of the largest batch that a task may join."""
         size = self._sizers[task.prefix].size
-        if size == 1 or task.prefix in self._large_prefixes:
+        if result_bytes := self._result_bytes.get(task.prefix):
+            size = min(size, MAX_RESULT_BYTES // result_bytes)
+        if size <= 1 or task.prefix in self._large_prefixes:
             return 1
         call_bytes = self._measure_bytes(task.call)
         if call_bytes > MAX_PAYLOAD_BYTES:

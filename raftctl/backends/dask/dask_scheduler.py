@@ -21,7 +21,7 @@ from raftctl.backends.dask.dask_core import BatchCore, ReadyTask
 from raftctl.backends.dask.dask_references import DaskTask, GraphReferences, pin_inputs
 from raftctl.calls.decoding import set_outcome
 from raftctl.calls.executor.state import ExecutorState
-from raftctl.calls.futures import Future, add_inline_callback
+from raftctl.calls.futures import Future, add_inline_callback, state_of
 from raftctl.calls.maps.chunks import announce_exceeded_limit, iter_outcomes, may_succeed_individually
 from raftctl.calls.maps.map_env import MapEnv
 from raftctl.calls.serialization import pickling
@@ -290,7 +290,8 @@ class _BatchDriver:
             driver = self._executor.submitter.session.driver
             driver.inbox.call_soon(lambda: announce_exceeded_limit(driver, future, len(batch)))
         self._results.extend(result for result, _ in timed_results)
-        self._core.on_finished(batch, [duration_s for _, duration_s in timed_results])
+        durations_s = [duration_s for _, duration_s in timed_results]
+        self._core.on_finished(batch, durations_s, state_of(future).result_bytes)
 
 
 def _iter_results(batch_future: Future[Any]) -> Iterator[Any]:

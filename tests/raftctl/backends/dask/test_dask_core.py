@@ -10,7 +10,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftctl.backends.dask.dask_core import MAX_BATCH_BYTES, MAX_BATCH_SIZE, BatchCore, ReadyTask
+from raftctl.backends.dask.dask_core import (
+    MAX_BATCH_BYTES,
+    MAX_BATCH_SIZE,
+    MAX_RESULT_BYTES,
+    BatchCore,
+    ReadyTask,
+)
 from raftctl.calls.maps.chunk_core import TARGET_CHUNK_S
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from tests.support import EFFORT
@@ -40,6 +46,16 @@ def take_all(core: BatchCore[int]) -> list[Batch]:
 
 def take_calls(core: BatchCore[int]) -> list[list[int]]:
     return [[task.call for task in batch] for batch in take_all(core)]
+
+
+@pytest.mark.parametrize(("result_bytes", "size"), [(MAX_RESULT_BYTES // 4, 4), (MAX_RESULT_BYTES + 1, 1)])
+def test_large_results_limit_a_batch(result_bytes: int, size: int) -> None:
+    core = make_core(slot_count=2, measured_s={})
+    add_calls(core, "large", [0])
+    [batch] = take_all(core)
+    core.on_finished(batch, [0], result_bytes=result_bytes)
+    add_calls(core, "large", range(100))
+    assert list(map(len, take_calls(core))) == [size, size]
 
 
 @pytest.mark.parametrize("prefix", ["unknown", "slow"])
