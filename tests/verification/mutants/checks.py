@@ -21,7 +21,7 @@ import raftd
 from raftd.raft.types import InvariantViolation
 from tests.raftd.raft.exploration import Bound, Exploration
 from tests.raftd.raft.soak import soak
-from tests.verification.mutants.mutant import EXPLORATION, SIMULATOR, SOAK, TESTS
+from tests.verification.mutants.mutant import EXPLORATION, SIMULATOR, SOAK
 from tests.verification.sim.plan import generate_plan
 from tests.verification.sim.world import run
 
