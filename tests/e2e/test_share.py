@@ -200,14 +200,15 @@ def test_calls_that_run_one_at_a_time_see_their_predecessors_files(run: Runner, 
     """)
 
 
-def test_parent_may_leave_calls_behind_that_need_its_own_limit(run: Runner) -> None:
-    run("""
+@pytest.mark.parametrize("calls", ["submit(abs, 1), executor.submit(abs, 2)", "map(abs, range(5))"])
+def test_parent_may_leave_calls_behind_that_need_its_own_limit(run: Runner, calls: str) -> None:
+    run(f"""
         def parent(_):
-            executor = RaftExecutor(limits={"parent": 1})
-            executor.submit(abs, 1), executor.submit(abs, 2)
+            executor = RaftExecutor(limits={{"parent": 1}})
+            parent.kept = executor.{calls}
             return "returned"
 
-        with RaftExecutor(limits={"parent": 1}, share="top") as executor:
+        with RaftExecutor(limits={{"parent": 1}}, share="top") as executor:
             assert executor.submit(parent, 0).result() == "returned"
     """)
 
